@@ -242,7 +242,9 @@ fn a_new_key_that_cannot_be_stored_fails_at_its_write() {
 #[test]
 fn calls_that_name_no_key_wait_for_a_value_that_was_just_closed() {
     each_with(
-        |builder| builder.barriers().arg("--event-loops").arg("3"),
+        |builder| {
+            builder.barriers().env("FAILPOINTS", "reports.patiently=return").arg("--event-loops").arg("3")
+        },
         |m| {
             for (count, grows) in [
                 ("json.loads(read(R + '/.fencefs/status'))['keys']", 1),

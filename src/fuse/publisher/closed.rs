@@ -18,12 +18,15 @@ use crate::fuse::writes::state::{SizeAndMtimeSample, WriteEvent, WriteState, Wri
 use crate::os::Attr;
 use crate::store::NodeId;
 use crate::sync::Mutex;
-use crate::workers::pool::PoolJobKind;
 
 /// How often the timer looks for closed values that are held.
 const HELD_VALUE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// How long after a close the files of `.fencefs` wait for its publication. They must also answer while the disk hangs.
-const MAX_WAIT_OF_REPORTS: Duration = Duration::from_secs(1);
+fn max_wait_of_reports() -> Duration {
+    fail::fail_point!("reports.patiently", |_| Duration::from_secs(60));
+    Duration::from_secs(1)
+}
 
 /// The closed values whose RELEASE is expected.
 #[derive(Default)]
@@ -34,6 +37,8 @@ tables!(ClosedValues { 0 });
 #[derive(Default)]
 struct ClosedValueList {
     entries: HashMap<NodeId, Arc<PendingWrite>>,
+    /// A thread is finding out whether overdue RELEASE requests are coming.
+    is_examined: bool,
     has_timer: bool,
 }
 
@@ -42,6 +47,13 @@ tables!(ClosedValueList { entries });
 impl ClosedValues {
     pub(super) fn forget(&self, node: NodeId) {
         let _dropped_unlocked = self.0.lock().entries.remove(&node);
+    }
+
+    fn forget_unless_closed_again(&self, writing: &PendingWrite, closed_at: Instant) {
+        let mut list = self.0.lock();
+        if writing.closed_at() == Some(closed_at) {
+            list.entries.remove(&writing.node);
+        }
     }
 
     fn all(&self) -> Vec<Arc<PendingWrite>> {
@@ -96,17 +108,19 @@ impl ValuePublisher {
 
     /// The timer's task. Returns the next pause, or `None` if no value waits for its RELEASE.
     fn look_for_held_values(self: Arc<Self>) -> Option<Duration> {
-        for writing in self.closed.all() {
-            let overdue = writing.closed_at().filter(|at| at.elapsed() > HELD_VALUE_POLL_INTERVAL);
-            if let Some(closed_at) = overdue
-                && writing.state(WriteState::is_open)
+        let mut overdue = self.closed.all();
+        overdue.retain(|writing| {
+            writing.closed_at().is_some_and(|at| at.elapsed() > HELD_VALUE_POLL_INTERVAL)
+                && writing.state(WriteState::expects_release)
                 && !writing.may_be_inside_close()
-            {
-                self.closed.forget(writing.node);
-                let publisher = Arc::clone(&self);
-                self.workers
-                    .run_job_of_kind(PoolJobKind::Free, move || publisher.note_held(&writing, closed_at));
-            }
+        });
+        if !overdue.is_empty() && !std::mem::replace(&mut self.closed.0.lock().is_examined, true) {
+            // A busy daemon may not have come to the RELEASE yet.
+            let publisher = Arc::clone(&self);
+            self.workers.run_job_blocked_on_another_request(move || {
+                publisher.wait_for_close(&overdue);
+                publisher.closed.0.lock().is_examined = false;
+            });
         }
         let mut list = self.closed.0.lock();
         list.has_timer = !list.entries.is_empty();
@@ -123,6 +137,7 @@ impl ValuePublisher {
         else {
             return;
         };
+        self.closed.forget_unless_closed_again(writing, closed_at);
         // A memory map may be all that holds the file.
         writing.watch_opener_exit(opener);
         if let Some(mut staged) = writing.staged.try_lock()
@@ -148,7 +163,7 @@ impl ValuePublisher {
     pub(crate) fn run_after_closed_values(&self, ino: INodeNo, then: impl FnOnce() + Send + 'static) {
         let is_due = |writing: &Arc<PendingWrite>| {
             writing.state(|write| write.is_prepared() && !write.is_closed_awaiting_rename())
-                && writing.closed_at().is_some_and(|at| at.elapsed() < MAX_WAIT_OF_REPORTS)
+                && writing.closed_at().is_some_and(|at| at.elapsed() < max_wait_of_reports())
         };
         let mut closed = self.closed.all();
         closed.retain(is_due);
@@ -164,7 +179,7 @@ impl ValuePublisher {
         let begun = Instant::now();
         self.workers.run_job_blocked_on_another_request(move || {
             for writing in closed {
-                while is_due(&writing) && begun.elapsed() < MAX_WAIT_OF_REPORTS {
+                while is_due(&writing) && begun.elapsed() < max_wait_of_reports() {
                     writes.wait_until_unstaged(&[writing.node], HELD_VALUE_POLL_INTERVAL);
                 }
             }

@@ -5,6 +5,7 @@ mod closed;
 mod deferred;
 mod ending;
 pub(super) mod guards;
+mod last_close;
 mod lost_parts;
 mod open_inodes;
 mod publish;
