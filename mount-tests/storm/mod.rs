@@ -7,6 +7,7 @@
 pub(crate) mod check;
 mod day;
 mod histories;
+mod jobs;
 mod linearizable;
 mod neighbours;
 mod soak;

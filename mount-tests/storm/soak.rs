@@ -19,7 +19,7 @@ use serde_json::Value;
 use crate::harness::{Builder, Mount, can_mount, fencefs, wait_until};
 use crate::machine::can_inspect_daemons;
 use crate::removal::{Control, PATIENCE};
-use crate::storm::{IOCTL, Random, Storm, TENANTS, WRITERS, calm, looker, number_from, seed};
+use crate::storm::{IOCTL, Random, Storm, TENANTS, WRITERS, calm, jobs, looker, number_from, seed};
 
 /// The quota of the store, and what of it is each of the storm's tenants' own.
 const SIZE: &str = "96MiB";
@@ -220,7 +220,8 @@ fn a_long_run_stays_as_it_began() {
     let (half, life) = (Duration::from_secs(minutes * 30), Duration::from_secs(minutes.clamp(5, 30)));
     let builder = Builder::new().size(SIZE).longer_by(half * 3);
     let mut m = builder.arg("--fence-wait").arg("50ms").mount();
-    m.shell(&format!("mkdir $R/alpha $R/beta $R/gamma $R/{CHURN}")).ok();
+    m.shell(&format!("mkdir $R/alpha $R/beta $R/gamma $R/{CHURN} $R/{}", jobs::TENANT)).ok();
+    Control::open(&m).ask(&format!("quota tenant={} reserve=1MiB", jobs::TENANT));
     for tenant in TENANTS {
         Control::open(&m).ask(&format!("quota tenant={tenant} reserve={RESERVE}"));
     }
@@ -241,6 +242,8 @@ fn a_long_run_stays_as_it_began() {
     threads.push(std::thread::spawn(move || counts.run(&shared, &beside, its_own)));
     let shared = Arc::clone(&storm);
     threads.push(std::thread::spawn(move || super::visitors::come_and_go(&shared)));
+    let shared = Arc::clone(&storm);
+    threads.push(std::thread::spawn(move || jobs::exclude_each_other(&shared)));
 
     let is_full = wait_until(half, || m.status_number("evicted_keys") > 0);
     assert!(is_full, "the churn does not reach the quota: {}", m.status());
