@@ -7,7 +7,7 @@
 use super::Records;
 use crate::error::Result;
 use crate::os::{self, Dir, XattrMode};
-use crate::store::index::NodeId;
+use crate::store::index::{NodeId, ROOT};
 
 /// The attribute of a tenant's directory with the denied bits, as two octal digits. Its name is short, so that it fits
 /// into the inode.
@@ -50,20 +50,14 @@ impl Records {
 
     /// Notes the bits that the loaded directories deny, since older daemons have not noted them.
     pub(in crate::store) fn note_bits_denied_by_loaded_directories(&self) -> Result<()> {
-        let index = self.index.lock();
-        let mut by_tenant = std::collections::BTreeMap::<u32, u32>::new();
-        for node in (0..index.nodes.len()).filter_map(|slot| index.nodes.get(slot)) {
-            let Some(dir) = node.dir.as_ref().filter(|dir| dir.recorded) else { continue };
-            let parent = index.parent_of(node);
-            if let (Ok(above), true) = (index.dir(parent), parent != crate::store::index::ROOT) {
-                *by_tenant.entry(node.tenant).or_default() |=
-                    denied_by(dir.attr.mode, dir.attr.gid == above.attr.gid);
-            }
-        }
-        let top = |number: u32| index.tenants.get(number as usize).map(|tenant| tenant.node);
-        let noted: Vec<_> =
-            by_tenant.into_iter().filter_map(|(number, bits)| Some((top(number)?, bits))).collect();
-        drop(index);
-        noted.into_iter().try_for_each(|(top, bits)| self.note_denied_bits(top, bits))
+        let denied = |id| {
+            let index = self.index.lock();
+            let node = index.linked(id).ok()?;
+            let parent = Some(index.parent_of(node)).filter(|parent| *parent != ROOT)?;
+            let (own, above) = (node.dir.as_ref()?.attr, index.dir(parent).ok()?.attr);
+            Some((id, denied_by(own.mode, own.gid == above.gid)))
+        };
+        let recorded = self.index.nodes_where(|node| node.dir.as_ref().is_some_and(|dir| dir.recorded));
+        recorded.filter_map(denied).try_for_each(|(id, bits)| self.note_denied_bits(id, bits))
     }
 }

@@ -93,6 +93,8 @@ fn walks_over_all_keys_release_the_lock() {
     let last = add(&mut bench.index().lock(), *top, "last", Some(Directory::new(attr, false)));
     assert_eq!(bench.index().subdirectories(*top), [last]);
     large.assert_short("the search for subdirectories");
+    bench.records().note_bits_denied_by_loaded_directories().unwrap();
+    large.assert_short("the search for closed directories");
     assert!(bench.index().lock().subtree(*top, limits::NODES_VISITED_PER_LOCK).is_err());
     large.assert_short("a subtree that is too large");
     let life = KeyExpiryData { changed: Timespec::now(), own_seconds: Some(3600) };
