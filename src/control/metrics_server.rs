@@ -220,8 +220,8 @@ fn has_complete_http_header(request: &[u8]) -> bool {
 
 /// Judges a request. Returns what it asks for, or else its refusal.
 fn parse_request(request: &[u8]) -> Result<MetricsRequest<'_>, HttpReply<'static>> {
-    let line = request.split(|b| *b == b'\n').next().unwrap_or_default();
-    let Ok(line) = std::str::from_utf8(line) else { return Err(BAD_REQUEST) };
+    let mut lines = request.split(|b| *b == b'\n').map(str::from_utf8);
+    let Some(Ok(line)) = lines.next() else { return Err(BAD_REQUEST) };
     let words: Vec<&str> = line.trim_end_matches('\r').split(' ').collect();
     let [method, target, version] = words[..] else { return Err(BAD_REQUEST) };
     if !version.starts_with("HTTP/1.") {
@@ -231,19 +231,19 @@ fn parse_request(request: &[u8]) -> Result<MetricsRequest<'_>, HttpReply<'static
     let after_probation = query == "after-probation";
     match method {
         "GET" | "HEAD" if path == "/metrics" => {
-            Ok(MetricsRequest { head_only: method == "HEAD", after_probation, token: bearer_token(request) })
+            let token = lines.flatten().find_map(bearer_token);
+            Ok(MetricsRequest { head_only: method == "HEAD", after_probation, token })
         }
         "GET" | "HEAD" => Err(NOT_FOUND),
         _ => Err(METHOD_NOT_ALLOWED),
     }
 }
 
-fn bearer_token(request: &[u8]) -> Option<&str> {
-    let mut headers =
-        request.split(|b| *b == b'\n').filter_map(|line| str::from_utf8(line).ok()?.split_once(':'));
-    let (_, value) = headers.find(|(name, _)| name.eq_ignore_ascii_case("authorization"))?;
+fn bearer_token(header: &str) -> Option<&str> {
+    let (name, value) = header.split_once(':')?;
     let (scheme, token) = value.trim().split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
+    (name.eq_ignore_ascii_case("authorization") && scheme.eq_ignore_ascii_case("bearer"))
+        .then_some(token.trim())
 }
 
 /// (fuzzing) Parses an HTTP request, and asserts that only a GET or HEAD of `/metrics` is accepted.
