@@ -12,7 +12,7 @@ use crate::store::EvictedKeyEvent;
 use crate::store::counters::Reason;
 
 /// The most unread bytes that are kept for one reader. Beyond that, its oldest events are dropped and counted.
-const MAX_UNREAD_EVENT_BYTES: usize = 1 << 20;
+pub(crate) const MAX_UNREAD_EVENT_BYTES: usize = 1 << 20;
 
 fn to_json_line(object: &Value) -> Arc<[u8]> {
     printable::lines(&format!("{object}\n")).as_bytes().into()

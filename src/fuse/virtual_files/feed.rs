@@ -18,7 +18,7 @@
 //!   reader's signals, so it makes a blocked read fail with EINTR every 250 ms.
 //! - A slow reader never slows the store down. The daemon keeps up to 1 MiB of unread lines for each reader,
 //!   and beyond that it drops the oldest lines.
-//! - Each user can have the same feed open 64 times at once. A further open fails with EBUSY.
+//! - Each user can have [64 feeds](#open-files-in-fencefs) open at once. A further open fails with EBUSY.
 //! - An open feed would keep the mount from being unmounted. So `fencefs umount` makes the feed's readers get
 //!   end of file.
 //!
@@ -33,9 +33,10 @@ use fuser::{Errno, ReplyData};
 
 use super::VirtualFiles;
 use super::feed_readers::FeedReader;
-use crate::control::feed::{UnreadEvents, eviction_line, removal_line};
+use super::readers::Reader;
+use crate::control::feed::{MAX_UNREAD_EVENT_BYTES, UnreadEvents, eviction_line, removal_line};
 use crate::control::permission::Requester;
-use crate::error::{Error, Kind, Result};
+use crate::error::Result;
 use crate::fuse::access::permissions::permission_check_inputs;
 use crate::fuse::caller::Caller;
 use crate::key::{RecordKind, Tenant};
@@ -47,8 +48,6 @@ use crate::sync::spawn;
 
 /// The most events that are queued for the feed's thread. Further events are dropped, for all readers.
 const MAX_QUEUED_FEED_EVENTS: usize = 16_384;
-/// The most simultaneous opens of the same `.fencefs/events` file by one user.
-const MAX_FEED_READERS_PER_USER: usize = 64;
 /// How often a read that waits for an event checks whether its caller has a signal.
 const READER_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -71,25 +70,21 @@ impl EventQueueCounts {
 
 impl VirtualFiles {
     /// Adds a reader of `.fencefs/events`, and returns its handle. The first reader starts the thread that copies events.
-    pub(super) fn open_feed(self: &Arc<Self>, who: Caller, tenant: Option<Tenant>) -> Result<u64> {
+    pub(super) fn open_feed(
+        self: &Arc<Self>,
+        who: Caller,
+        reader: Reader,
+        tenant: Option<Tenant>,
+    ) -> Result<u64> {
         let who = who.credentials();
         let handle = self.streams.new_handle();
         let mut readers = self.streams.feed.0.lock();
-        if readers.values().filter(|r| r.who.uid == who.uid && r.tenant == tenant).count()
-            >= MAX_FEED_READERS_PER_USER
-        {
-            let why = format!(
-                "user {} already has the events file open {MAX_FEED_READERS_PER_USER} times, which is the limit",
-                who.uid
-            );
-            return Err(Error::new(Kind::Busy, why));
-        }
+        reader.require_room(readers.values().map(|open| (open.reader, MAX_UNREAD_EVENT_BYTES)), true)?;
         if readers.is_empty() {
             self.start_feed()?;
         }
-        let reader =
-            FeedReader { who, tenant, backlog: UnreadEvents::default(), has_ended: false, polled: None };
-        readers.insert(handle, reader);
+        let backlog = UnreadEvents::default();
+        readers.insert(handle, FeedReader { who, reader, tenant, backlog, has_ended: false, polled: None });
         Ok(handle)
     }
 

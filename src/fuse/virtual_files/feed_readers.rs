@@ -5,12 +5,14 @@ use std::collections::HashMap;
 use fuser::{PollEvents, PollNotifier};
 use parking_lot::Mutex;
 
+use super::readers::Reader;
 use crate::control::feed::UnreadEvents;
 use crate::key::Tenant;
 use crate::os::access::Credentials;
 
 pub(super) struct FeedReader {
     pub(super) who: Credentials,
+    pub(super) reader: Reader,
     /// The tenant whose feed is read. `None` for the feed at the root, which covers all tenants.
     pub(crate) tenant: Option<Tenant>,
     pub(super) backlog: UnreadEvents,

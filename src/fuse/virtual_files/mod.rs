@@ -16,13 +16,11 @@
 //!
 //! On a read-only mount or volume, the control file cannot be opened for writing, so it takes no command. That
 //! includes `prefetch`, although it changes no data.
-//!
-//! The daemon keeps up to 64 MiB of unread text for each user of a `.fencefs`, and counts each open file as at least
-//! 16 KiB. Beyond that, this user's opens and commands fail with EBUSY until the user closes some files.
 
 mod commands;
 mod feed;
 mod feed_readers;
+mod readers;
 pub(super) mod streams;
 mod twins;
 
@@ -52,7 +50,8 @@ use crate::fuse::open_files::request::FileHandleOffset;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::takeover::gate::HandOverGate;
-use crate::fuse::virtual_files::streams::{ControlFileUser, OpenVirtualFiles, PendingCommandText, Reader};
+use crate::fuse::virtual_files::readers::Reader;
+use crate::fuse::virtual_files::streams::{ControlFileUser, OpenVirtualFiles, PendingCommandText};
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
 use crate::scope::Audience;
@@ -236,18 +235,20 @@ impl VirtualFiles {
 
     fn open_stream(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool) -> Result<FileHandle> {
         let audience = || self.audience(who, v);
-        let reader = Reader { uid: who.uid, directory: v.scope };
-        self.streams.require_room(reader)?;
+        let on_host = who.with_host_ids();
+        let reader = Reader { uid: on_host.uid, directory: v.scope };
+        self.streams.require_room(reader, true)?;
         let text = match v.what {
             VirtualFile::Events => {
-                return self.open_feed(who, self.access.tenant_of_virtual_inode(v)?).map(FileHandle);
+                return self.open_feed(who, reader, self.access.tenant_of_virtual_inode(v)?).map(FileHandle);
             }
             VirtualFile::Control => None,
             VirtualFile::Status => Some(self.status_text(&audience()?)?),
             VirtualFile::Metrics => {
                 let asker = self.control_requester(who, v)?;
                 // A mount of one tenant has no other file from which `fencefs bench` could learn the store's room.
-                let has_totals = asker.must_administer().is_ok() && !self.is_root_without_sys_admin(who, v);
+                let has_totals =
+                    asker.must_administer().is_ok() && !self.is_root_without_sys_admin(on_host, v);
                 let totals = if has_totals { &Audience::Store } else { &asker.audience };
                 Some(
                     report::metrics(&self.removals, self.mount_facts(totals), &asker.audience, totals)?

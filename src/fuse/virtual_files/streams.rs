@@ -49,11 +49,12 @@ use parking_lot::Mutex;
 
 use super::VirtualFiles;
 use super::feed_readers::FeedReaders;
+use super::readers::Reader;
 use super::twins::ControlFileWriterInodes;
 use crate::config::limits;
 use crate::control::batch::{MAX_UNREAD_REPLY_BYTES, UnreadReplies, removal_outcome_reply};
 use crate::control::command::{count_newlines, ends_in_unterminated_wait_command, whole_lines};
-use crate::error::{Error, Kind, Result};
+use crate::error::Result;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::ledger::{RequestName, RequestState};
@@ -70,17 +71,6 @@ pub(super) struct ControlFileUser {
     pub(super) file: u64,
 }
 
-/// A user of one `.fencefs`. Pods with one user ID have different directories, and so cannot use up each other's room.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Reader {
-    pub(super) uid: u32,
-    pub(super) directory: u32,
-}
-
-/// The unread text at which a reader gets no more.
-const MAX_BYTES_PER_READER: usize = 64 << 20;
-/// The least that an open file counts as, which also bounds their number.
-const MIN_BYTES_PER_OPEN_FILE: usize = 16 << 10;
 /// The latest command replies are kept for each user of each control file, for at most this many such pairs.
 const MAX_USERS_WITH_KEPT_REPLIES: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// How long a read waits before it fails with EINTR. FUSE interrupts are off, so only this lets a signal stop the reader.
@@ -195,22 +185,16 @@ impl OpenVirtualFiles {
     }
 
     /// Fails if the daemon keeps too much for this reader already.
-    pub(super) fn require_room(&self, reader: Reader) -> Result<()> {
+    pub(super) fn require_room(&self, reader: Reader, opens_another: bool) -> Result<()> {
         let tables = self.tables.lock();
-        let own = tables.streams.values().filter(|stream| stream.reader == reader);
-        let kept: usize = own.map(|stream| stream.replies.text.capacity().max(MIN_BYTES_PER_OPEN_FILE)).sum();
-        if kept < MAX_BYTES_PER_READER {
-            return Ok(());
-        }
-        let why = format!("user {} has too many files of .fencefs open, and must close some", reader.uid);
-        log::warn!("{why}");
-        Err(Error::new(Kind::Busy, why))
+        let open = tables.streams.values().map(|stream| (stream.reader, stream.replies.text.capacity()));
+        reader.require_room(open, opens_another)
     }
 
     /// Like [`OpenVirtualFiles::require_room`], for the reader who opened `handle`.
     pub(super) fn require_room_for_more_text(&self, handle: u64) -> Result<()> {
         let reader = self.tables.lock().streams.get(&handle).map(|stream| stream.reader);
-        reader.map_or(Ok(()), |reader| self.require_room(reader))
+        reader.map_or(Ok(()), |reader| self.require_room(reader, false))
     }
 
     /// Registers an open file with a fixed `text`, or a control file's stream if that is `None`. Returns its handle.

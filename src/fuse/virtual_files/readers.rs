@@ -1,0 +1,54 @@
+//! Bounds the memory that the daemon keeps for each user's open files in `.fencefs`.
+//!
+//! # Open files in .fencefs (docs/reference/control-file.md)
+//!
+//! The daemon keeps up to 64 MiB of unread text for each user in the root's `.fencefs`, and as much in those of all
+//! tenants together. Each open file counts as at least 16 KiB. Beyond that, this user's opens and commands fail with
+//! EBUSY until the user closes some files. Open event feeds have the same limits apart from that, and count as 1 MiB each.
+//!
+//! Four open files in each `.fencefs` always work, so that a pod cannot lock out other pods with its user ID.
+
+use crate::error::{Error, Kind, Result};
+
+/// The unread text at which a user gets no more.
+const MAX_BYTES_PER_USER: usize = 64 << 20;
+/// The least that an open file counts as, which also bounds their number.
+const MIN_BYTES_PER_OPEN_FILE: usize = 16 << 10;
+/// The open files that a user may have in each `.fencefs`, whatever this user holds in others.
+const FILES_ALWAYS_ALLOWED: usize = 4;
+
+/// A user of one `.fencefs`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Reader {
+    pub(super) uid: u32,
+    /// The scope of the virtual inode, which is 0 at the mount's root.
+    pub(super) directory: u32,
+}
+
+impl Reader {
+    /// The root's directory is counted apart, since a container's root has the user ID of the administrator.
+    fn shares_room_with(self, other: Reader) -> bool {
+        self.uid == other.uid && (self.directory == 0) == (other.directory == 0)
+    }
+
+    /// Fails if the daemon keeps too much for this reader's user. `open` has the reader and the bytes of each open file,
+    /// and `opens_another` tells whether the reader asks for a new one.
+    pub(super) fn require_room(
+        self,
+        open: impl Iterator<Item = (Reader, usize)>,
+        opens_another: bool,
+    ) -> Result<()> {
+        let mut kept_bytes = 0;
+        let mut files_here = usize::from(opens_another);
+        for (reader, bytes) in open.filter(|(reader, _)| self.shares_room_with(*reader)) {
+            kept_bytes += bytes.max(MIN_BYTES_PER_OPEN_FILE);
+            files_here += usize::from(reader == self);
+        }
+        if kept_bytes < MAX_BYTES_PER_USER || files_here <= FILES_ALWAYS_ALLOWED {
+            return Ok(());
+        }
+        let why = format!("user {} has too many files of .fencefs open, and must close some", self.uid);
+        log::warn!("{why}");
+        Err(Error::new(Kind::Busy, why))
+    }
+}
