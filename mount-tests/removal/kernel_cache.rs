@@ -84,6 +84,7 @@ fn kept_directories_are_listed_and_take_keys_after_a_removal_that_was_watched() 
             |m| {
                 let opening = Barrier::at(m, "removal.open");
                 let mut a = m.peer();
+                a.run("os.chmod(M, 0o755)"); // A closed tenant's link count is constant.
                 a.run("os.setxattr(M, 'user.fencefs.keep_directories', b'1'); os.makedirs(M + '/d/e'); os.chdir(M + '/d/e')");
                 let number = generation(&Control::open(m).ask(&format!("remove-all {scope}")));
                 let held = opening.hold_first();

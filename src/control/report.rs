@@ -151,11 +151,19 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
         tenant_steps: Some(busy.map(own_steps).collect()),
         coordinator: Some(removals.coordinator()),
         // While the ledger does not answer, show the latest generation that this store has applied.
-        generation: Some(removals.highest().map_or(of_store.generation, |generation| generation.0)),
+        generation: Some(
+            generation_shown_to(removals, audience, of_store.generation).unwrap_or(of_store.generation),
+        ),
         pending_requests: Some(removals.pending_count(audience) as u64),
         fleet_health: removals.is_shared().then(|| fleet_health(removals)),
     };
     Ok(into_json_map(json!(status)))
+}
+
+/// The latest generation that `audience` may know. `applied` is that of its own tenants, which other tenants' removals
+/// do not change. `None` while the ledger does not answer.
+fn generation_shown_to(removals: &Removals, audience: &Audience, applied: u64) -> Option<u64> {
+    removals.highest().map(|highest| if audience.is_store() { highest.0 } else { applied })
 }
 
 /// Why a temporary stand-in serves in place of the real store, if one does. A tenant is not told others' key counts.
@@ -390,11 +398,6 @@ pub fn pending(pending: &Pending) -> Map<String, Value> {
     into_json_map(json!({ "scope": scope.word(), "tenant": tenant, "generation": generation, "mode": mode }))
 }
 
-/// Leaves the series of single tenants out of the metrics' text.
-pub(crate) fn without_tenant_metrics(text: &str) -> String {
-    text.split_inclusive('\n').filter(|line| !line.contains("_tenant_")).collect()
-}
-
 /// The metrics in the Prometheus text format, with a series for each tenant of `audience`, and the sums for `totals`.
 ///
 /// # Errors
@@ -409,7 +412,7 @@ pub fn metrics(
     let counts = removals.store().reporter().tenant_counts(&status);
     let (directories, directory_bytes) = directory_count_and_bytes(&counts);
     let puts = removals.store().reporter().hit_ratio_report(&status, &counts, !totals.is_store()).whole.puts;
-    status.tenants.retain(|it| audience.own_tenant().is_none_or(|own| it.name == own.as_str()));
+    status.tenants.retain(|it| Tenant::new(it.name.as_bytes()).is_ok_and(|name| audience.includes(&name)));
     let mut m = Metrics::default();
     m.gauge("fencefs_quota_bytes", "Quota of the store.", status.quota_bytes);
     m.gauge("fencefs_used_bytes", "Allocated bytes of all records.", status.used_bytes);
@@ -461,8 +464,8 @@ pub fn metrics(
         m.counter("fencefs_attached_retire_errors_total", help, attached.failed_retirements);
     }
     // The gauge is left out while the ledger does not answer, because a missing number is better than a wrong one.
-    if let Some(generation) = removals.highest() {
-        m.gauge("fencefs_generation", "Generation of the newest removal request.", generation.0);
+    if let Some(generation) = generation_shown_to(removals, totals, status.generation) {
+        m.gauge("fencefs_generation", "Generation of the newest removal request.", generation);
     }
     if removals.is_shared() {
         let help = "Whether the coordinator answered when it was last asked.";
@@ -479,7 +482,7 @@ pub fn metrics(
     }
     super::daemon_metrics::add_daemon_metrics(&mut m, removals.store());
     super::tenant_metrics::add_tenant_metrics(&mut m, removals.store(), &status);
-    super::sizing_metrics::add_sizing_metrics(&mut m, removals.store(), audience);
+    super::sizing_metrics::add_sizing_metrics(&mut m, removals.store(), audience, totals);
     if totals.is_store() {
         add_metrics_of_whole_store(&mut m, removals);
     }

@@ -11,9 +11,9 @@
 //! milliseconds since 1970.
 //!
 //! In a tenant's own status file, the member `state`, the sizes and the counts describe only that tenant. At the
-//! mount's root, a user who is no administrator gets the sums of the tenants that this user may enter. Two
-//! members cover more: `last_error` also shows errors of the whole store, unless they may name a key, and `generation` counts the
-//! removal requests of all tenants.
+//! mount's root, a user who is no administrator gets the sums of the tenants that this user may enter. In both
+//! cases `generation` is the highest epoch of the tenants shown. `last_error` also shows errors of the whole store, unless they
+//! may name a key.
 //!
 //! The members of a tenant count the same traffic whether or not FUSE passthrough is in use.
 //!

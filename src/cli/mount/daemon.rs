@@ -181,9 +181,9 @@ impl Daemon<'_> {
             if asked.after_probation && !probation.is_over() {
                 return None;
             }
-            let text = report::metrics(&removals, facts(), &Audience::Store, &Audience::Store).ok()?;
             let is_trusted = token_file.as_deref().is_none_or(|file| holds_token(file, asked.token));
-            Some(if is_trusted { text } else { report::without_tenant_metrics(&text) })
+            let audience = if is_trusted { Audience::Store } else { Audience::Tenants(Default::default()) };
+            report::metrics(&removals, facts(), &audience, &Audience::Store).ok()
         };
         let scrapes = metrics.map(|listener| listener.serve(page)).transpose();
         let begun = scrapes.and_then(|scrapes| {

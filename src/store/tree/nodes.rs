@@ -9,7 +9,7 @@ use crate::os::{self, Attr, Timespec};
 use crate::store::index::check::IndexLockGuard;
 use crate::store::index::node::{INHERITED_NODE_REFCOUNT, KernelForgetStage};
 use crate::store::index::open_nodes::OpenGuard;
-use crate::store::index::{DirAttr, NOWHERE, NodeId};
+use crate::store::index::{DirAttr, NOWHERE, NodeId, ROOT};
 use crate::store::record_file::RecordPath;
 use crate::store::records::lookup::LockedKey;
 
@@ -20,7 +20,8 @@ pub struct NodeAttr {
     pub kind: RecordKind,
     /// The node's stat attributes. The size of a symbolic link is its target's length.
     pub attr: Attr,
-    /// The link count: 1, or for a directory 2 plus the number of its subdirectories.
+    /// The link count: 1, or for a directory 2 plus the number of its subdirectories. A closed tenant has 1, which
+    /// find(1) and fts(3) take for an unknown number.
     pub links: u32,
 }
 
@@ -66,7 +67,14 @@ impl KeyTree {
             }
             match &node.dir {
                 Some(dir) if is_linked || !dir.taken || !index.is_tenant_closed_by_removal(node.tenant) => {
-                    let links = if is_linked { 2 + dir.subdirs } else { 0 };
+                    // Everybody can stat a tenant, and the kernel gives all users the same cached attributes.
+                    let is_closed_tenant =
+                        index.parent_of(node) == ROOT && id != ROOT && dir.attr.mode & 0o011 != 0o011;
+                    let links = match () {
+                        () if !is_linked => 0,
+                        () if is_closed_tenant => 1,
+                        () => 2 + dir.subdirs,
+                    };
                     let attr = attr_of_dir(&dir.attr, node.blocks);
                     return Ok(Some(NodeAttr { kind: RecordKind::Directory, attr, links }));
                 }
