@@ -144,8 +144,8 @@ fn a_read_only_mount_says_what_it_does_not_take() {
         return;
     }
     let m = Builder::new().arg("-o").arg("ro").mount();
-    for command in ["quota", "retry"] {
-        let (code, text) = fencefs([command.as_ref(), m.mnt.as_os_str()]).failed();
+    for (command, value) in [("quota", "1GiB"), ("evict", "50%")] {
+        let (code, text) = fencefs([command.as_ref(), m.mnt.as_os_str(), value.as_ref()]).failed();
         assert!(code == 1 && text.contains("is read-only") && text.contains("remount,rw"), "{text}");
     }
     fencefs(["status".as_ref(), m.mnt.as_os_str()]).ok();

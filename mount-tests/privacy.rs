@@ -270,3 +270,102 @@ fn df_shows_a_tenant_only_to_those_who_may_enter_it() {
         assert_eq!([bytes(OTHER), bytes(OWNER)], [8 << 20, m.status_number("quota_bytes") / 4096 * 4096]);
     });
 }
+
+#[test]
+fn a_stranger_sees_no_count_of_a_closed_tenants_directories_or_removals() {
+    once(|m| {
+        two_owners(m);
+        let mut other = user(m, OTHER);
+        other.run(
+            "import json, re
+def seen():
+    it = os.stat(R + '/acme')
+    tops = [R + '/.fencefs/', R + '/mine/.fencefs/']
+    in_status = [json.loads(read(top + 'status'))['generation'] for top in tops]
+    in_metrics = [re.findall(rb'\\nfencefs_generation (.*)', read(top + 'metrics')) for top in tops]
+    return repr([it.st_size, it.st_blocks, it.st_nlink, in_status, in_metrics])",
+        );
+        let before = other.text("seen()");
+        m.shell("echo 'remove-all tenant=acme wait=60s' > $R/.fencefs/control; mkdir $R/acme/{1..300}").ok();
+        assert_eq!(other.text("seen()"), before);
+        assert_eq!(before, "[4096, 0, 1, [1, 1], [[b'1'], [b'1']]]");
+        assert_eq!(
+            m.shell("find $R/acme -type d | wc -l; chmod 755 $R/acme; stat -c %h $R/acme").ok(),
+            "301\n302\n"
+        );
+    });
+}
+
+#[test]
+fn a_users_open_reports_are_bounded_over_all_tenants() {
+    once(|m| {
+        m.shell(&format!("mkdir $R/{{a,b,c}}; chown {OTHER} $R/{{a,b,c}}")).ok();
+        let mut leaker = user(m, 0);
+        leaker.run(&format!("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (8192, 8192)); becomes({OTHER}); held = []"));
+        for (file, most) in [("events", 64), ("control", 4096)] {
+            // Pods may share a user ID, so one of them cannot lock the others out.
+            for (tenant, expected) in [("a", most), ("b", 4), ("c", 4)] {
+                let open = format!("held.append(os.open(R + '/{tenant}/.fencefs/{file}', os.O_RDONLY))");
+                let before = leaker.int("len(held)");
+                let refusal = leaker.error(&format!("for _ in range(5000): {open}"));
+                assert_eq!(
+                    (refusal.as_str(), leaker.int("len(held)") - before),
+                    ("EBUSY", expected),
+                    "{file}"
+                );
+            }
+        }
+        leaker.run("os.read(held[-1], 1)");
+        leaker.run("held += [os.open(R + '/.fencefs/status', os.O_RDONLY) for _ in range(20)]");
+    });
+}
+
+#[test]
+fn commands_show_a_user_its_own_tenants_also_on_a_read_only_mount() {
+    once(|m| {
+        two_owners(m);
+        m.shell(&format!(
+            "cp {BINARY} $W/fencefs; chmod 755 $W; echo v > $R/mine/k; $W/fencefs pin $R/mine/k
+             $W/fencefs quota $R/mine --reserve 1MiB --ttl 1h
+             mkdir $W/ro $W/volume; mount --bind -o ro $R $W/ro; mount --bind -o ro $R/mine $W/volume"
+        ))
+        .ok();
+        let run = |words: &str| {
+            m.shell(&format!(
+                "cd $R; setpriv --reuid {OTHER} --regid {OTHER} --clear-groups $W/fencefs {words}"
+            ))
+        };
+        let pairs = [
+            ("$R", "$W/ro"),
+            ("$R --tenant mine --json", "$W/ro --tenant mine --json"),
+            ("$R/mine", "$W/volume"),
+            ("$R/mine --json", "$W/volume --tenant mine --json"),
+        ];
+        let shown =
+            pairs.map(|(writable, read_only)| [writable, read_only].map(|it| run(&format!("quota {it}"))));
+        let refused = ["quota $W/ro --tenant acme", "quota $W/volume 1MiB", "pin --list acme"].map(run);
+        m.shell("umount -l $W/ro $W/volume").ok();
+        for [writable, read_only] in shown {
+            assert_eq!(read_only.ok(), writable.ok().replace("; the quota is 90 % of the disk", ""));
+        }
+        assert_eq!(refused.map(|it| it.failed().0), [1; 3]);
+        assert_eq!(run("pin --list .").ok(), "./mine/k\n");
+    });
+}
+
+/// With this option the kernel names no user in its requests.
+#[test]
+fn readers_are_told_apart_on_a_mount_that_allows_id_mappings() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().arg("--allow-idmap").mount();
+    two_owners(&m);
+    let metrics = m.shell("setpriv --bounding-set -sys_admin cat $R/mine/.fencefs/metrics").ok();
+    let mut leaker = user(&m, OTHER);
+    let refusal =
+        leaker.error("held = []\nwhile True: held.append(os.open(R + '/.fencefs/events', os.O_RDONLY))");
+    let of_neighbour = user(&m, OWNER).outcome("os.open(R + '/.fencefs/events', os.O_RDONLY)");
+    let keys = metrics.lines().find(|line| line.starts_with("fencefs_keys "));
+    assert_eq!((refusal.as_str(), of_neighbour.as_str(), keys), ("EBUSY", "ok", Some("fencefs_keys 0")));
+}

@@ -23,7 +23,7 @@ pub(super) struct PinArgs {
     /// Files in a fencefs mount. With --list, you can also name directories
     #[arg(value_name = "FILE", required = true)]
     pub(super) files: Vec<PathBuf>,
-    /// Print the pinned files at or below these paths, instead of pinning
+    /// Print the pinned files that you may read at or below these paths, instead of pinning
     #[arg(long)]
     pub(super) list: bool,
     /// End the pins after this time, such as 1h. An existing pin is never shortened. The command stops at the

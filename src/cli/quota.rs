@@ -10,21 +10,24 @@
 //!
 //! `fencefs quota` refuses to set a quota that is smaller than the pinned bytes. `fencefs mount --size`
 //! accepts such a quota, and the daemon then evicts a pinned key only if that key grows.
+//!
+//! Where it cannot write to the control file, as on a read-only mount, `fencefs quota` shows the limits from the
+//! status. Its JSON then lacks `quota_percent`, `disk_bytes` and `declared`.
 
 use std::path::PathBuf;
 
 use clap::Args;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::shared::control_client::ControlClient;
-use super::shared::patience::DAEMON_ANSWER_TIMEOUT;
+use super::shared::control_client::{self, ControlClient, Reply};
+use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, HelperProcessTask, run_task_in_helper_process};
 use super::shared::shrink_warning;
 use super::shared::values;
 use super::{EarlyExit, print, print_to_stderr};
 use crate::config::{self, BytesOrDiskPercent, TenantEviction, format_size};
 use crate::control::command::{TtlValue, parse_ttl_value};
-use crate::error::Result;
+use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 
 /// Show or set the quota of the store or of one tenant, or a tenant's reserve, time to live and eviction mode
@@ -88,8 +91,14 @@ fn parse_size_limit(text: &str) -> Result<SizeLimitArg> {
 }
 
 pub(super) fn run(args: &QuotaArgs) -> Result<(), EarlyExit> {
-    let mut control = ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?;
     let sets_tenant = args.reserve.is_some() || args.ttl.is_some() || args.evict.is_some();
+    let sets = args.size.is_some() || sets_tenant;
+    let mut control = match ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT) {
+        Err(e) if !sets && matches!(e.errno(), libc::EROFS | libc::EACCES) => {
+            return Ok(print_limits(args, &limits_from_status(args)?)?);
+        }
+        opened => opened?,
+    };
     if args.tenant.is_none() && sets_tenant {
         let whose = control.ask::<Limits>("quota")?;
         whose.stop_if_refused("cannot show the quota", args.json)?;
@@ -106,10 +115,9 @@ pub(super) fn run(args: &QuotaArgs) -> Result<(), EarlyExit> {
     let mut line = build_control_command(args.tenant.as_ref(), args.size, args.reserve, args.ttl);
     line.extend(args.evict.map(|mode| format!(" evict={}", mode.as_str())));
     let reply = control.ask::<Limits>(&line)?;
-    let sets = args.size.is_some() || sets_tenant;
     let doing = if sets { "cannot set the quota" } else { "cannot show the quota" };
     reply.stop_if_refused(doing, args.json)?;
-    print(if args.json { reply.json_line() } else { human_readable(&reply) })?;
+    print_limits(args, &reply)?;
     warn_if_tenants_file_differs(args, &reply);
     if let (Some(SizeLimitArg(Some(BytesOrDiskPercent::Bytes(bytes)))), Some(_)) = (args.size, &reply.tenant)
         && let Some(store) = store_quota(args).filter(|store| *store < bytes)
@@ -120,6 +128,44 @@ pub(super) fn run(args: &QuotaArgs) -> Result<(), EarlyExit> {
         ));
     }
     Ok(())
+}
+
+fn print_limits(args: &QuotaArgs, reply: &Reply<Limits>) -> Result<()> {
+    print(if args.json { reply.json_line() } else { human_readable(reply) })
+}
+
+/// Builds the reply to `quota` from the status, for a user who cannot write to the control file.
+fn limits_from_status(args: &QuotaArgs) -> Result<Reply<Limits>> {
+    let status: Value = control_client::status(&args.mountpoint)?;
+    control_client::warn_if_from_stand_in_store(&status);
+    let by_key = args.mountpoint.join(".fencefs/by-key");
+    let is_tenants_own =
+        run_task_in_helper_process::<()>(HelperProcessTask::Look, &by_key, DAEMON_ANSWER_TIMEOUT)?.is_ok();
+    let mut tenants = status["tenants"].as_array().into_iter().flatten();
+    let tenant = match &args.tenant {
+        Some(name) => Some(tenants.find(|it| it["name"] == name.as_str()).ok_or_else(|| {
+            let at = args.mountpoint.display();
+            Error::new(Kind::NotFound, format!("cannot show the quota: you can see no tenant {name} at {at}"))
+        })?),
+        None => tenants.next().filter(|_| is_tenants_own),
+    };
+    let of_store = json!({
+        "quota_bytes": status["quota_bytes"],
+        "bytes": status["used_bytes"],
+        "keys": status["keys"],
+    });
+    let shown = tenant.unwrap_or(&of_store);
+    let reply = json!({
+        "ok": true,
+        "tenant": shown["name"],
+        "quota_bytes": shown["quota_bytes"],
+        "reserve_bytes": shown["reserve_bytes"],
+        "ttl_seconds": shown["ttl_seconds"],
+        "evict": shown["evict"],
+        "used_bytes": shown["bytes"],
+        "keys": shown["keys"],
+    });
+    Reply::from_object(reply)
 }
 
 /// Warns if the command has set a limit to another value than the tenants file declares.

@@ -186,9 +186,12 @@ fn list_pins(top: &Path) -> io::Result<bool> {
             }
             Ok::<(), io::Error>(())
         };
-        // Skip entries that have vanished, since keys are evicted and removed during the walk.
-        visit().or_else(|e| {
-            if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) { Ok(()) } else { Err(e) }
+        visit().or_else(|e| match e.raw_os_error() {
+            // Keys are evicted and removed during the walk.
+            Some(libc::ENOENT | libc::ESTALE) => Ok(()),
+            // The list has what this user may read, so it leaves out other users' tenants.
+            Some(libc::EACCES) if path != top => Ok(()),
+            _ => Err(e),
         })?;
     }
     Ok(true)

@@ -120,7 +120,7 @@ impl<T: DeserializeOwned> Reply<T> {
         }
     }
 
-    fn from_object(object: Value) -> Result<Self> {
+    pub(in crate::cli) fn from_object(object: Value) -> Result<Self> {
         Ok(Reply { outcome: deserialize_reply(&object)?, members: deserialize_reply(&object)?, object })
     }
 
