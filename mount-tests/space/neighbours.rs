@@ -45,12 +45,12 @@ fn descriptors_of_evicted_values_stop_only_their_own_tenant() {
         let mut holder = m.peer();
         holder.run(PUT);
         let fill = "for n in range(99): put(f'{R}/holder/{n}'); kept.append(os.open(f'{R}/holder/{n}', os.O_RDONLY))";
-        assert_eq!(holder.error(&format!("kept = []\n{fill}")), "ENOSPC");
-        assert!(holder.int("len(kept)") >= 16, "it goes on while there is room");
+        assert_eq!(holder.error(&format!("kept = []\n{fill}")), "EDQUOT");
+        assert!(holder.int("len(kept)") <= 3, "the quota holds two values");
         assert!(m.status()["last_error"].as_str().unwrap().starts_with("tenant holder holds"));
         assert_others_can_put(m);
         let held = open_bytes(m, "holder");
-        assert!(held >= 15 << 20, "the refused put's own MiB may have counted: {held}");
+        assert!(held >= 1 << 20, "{held}");
         let metric = format!("fencefs_tenant_open_bytes{{tenant=\"holder\"}} {held}");
         m.shell(&format!("grep -xF '{metric}' $R/.fencefs/metrics")).ok();
         holder.run("assert all(os.pread(fd, 2 << 20, 0) == b'v' * (1 << 20) for fd in kept)");
@@ -251,4 +251,24 @@ END
     super::full_disk::modes_of("64MiB", |m, mount| {
         super::full_disk::on_disk(m, "256M", "-N 800", mount, script)
     });
+}
+
+/// No put tells the daemon of a value that grows in place.
+#[test]
+fn values_that_grew_in_place_and_stay_open_stop_their_tenant() {
+    for made_before in [0, 30] {
+        with_tenants(|m| {
+            let mut holder = m.peer();
+            holder.run(
+                "kept = []\ndef hold(n): kept.append(os.open(f'{R}/holder/{n}', os.O_RDONLY | os.O_CREAT))",
+            );
+            holder.run(&format!("for n in range({made_before}): hold(n)"));
+            let fill = "for n in range(30):
+    hold(n)
+    with open(f'{R}/holder/{n}', 'r+b', 0) as f: f.write(bytes(1 << 19))
+    at_rest()";
+            assert_eq!(holder.error(fill), "EDQUOT", "{made_before}");
+            assert!(holder.int("n") <= 6, "the quota holds four values");
+        });
+    }
 }

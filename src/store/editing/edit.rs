@@ -34,6 +34,12 @@ impl ValueEditor {
         opener: Option<Opener>,
         reads: bool,
     ) -> Result<Option<(Arc<File>, Attr)>> {
+        // Only in a tenant that never evicts does the daemon see, and so can refuse, each write.
+        let evicting =
+            self.index.lock().tenant_of(id).ok().filter(|it| !it.never_evicts()).map(|it| it.home.number);
+        if let Some(tenant) = evicting {
+            self.meter.refuse_if_open_files_exceed_quota(tenant)?;
+        }
         let begun = self.open_and_mark_as_edited(id, opener)?;
         if let Some((_, attr)) = begun.as_ref().filter(|_| reads) {
             self.hits.note_read_write_open(id, attr.mtime);

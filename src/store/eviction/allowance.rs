@@ -12,8 +12,17 @@
 //! - At the limit, a new key evicts keys of its own tenant until an empty one has gone, and a new directory
 //!   replaces an unused empty one. If there is none, or the tenant never evicts, the call fails with EDQUOT.
 //! - A tenant with a quota can create no file while it has as many files open as it may have directories.
-//! - Once the store's keys reach `--low-watermark` of `--max-keys` or of the inodes, a tenant that has more than
-//!   its share of them gives up a key of its own for each new one.
+//!
+//! # Shares of the keys (docs/reference/capacity.md)
+//!
+//! A tenant's quota gives it the same fraction of `--max-keys` and of the inodes as it has of the store's quota.
+//!
+//! - When keys run short, eviction begins with the tenant that exceeds its share the most, but spares its reserve.
+//! - Once the store's keys reach `--low-watermark`, a tenant above its share gives up a key of its own for each new
+//!   one, unless another tenant is further above its share.
+//! - If only reserved keys are left, a new key evicts one of the tenant that has the most keys for its reserve. The
+//!   reserve of another tenant protects at least its own fraction of the keys.
+//! - A tenant that never evicts cannot take the fractions that belong to other tenants' reserves, and gets EDQUOT.
 
 use super::Evictor;
 use crate::config::limits;
@@ -34,20 +43,59 @@ const DIRECTORIES_PER_VALUE: u64 = 2;
 
 impl Evictor {
     /// The part of `entries` that corresponds to a tenant's quota.
-    fn share_of(&self, entries: u64, quota_bytes: u64) -> u64 {
+    pub(super) fn share_of(&self, entries: u64, quota_bytes: u64) -> u64 {
         let of_store = self.quotas.quota_bytes().max(quota_bytes).max(1);
         (u128::from(entries) * u128::from(quota_bytes) / u128::from(of_store)) as u64
     }
 
-    /// Whether the store is running out of keys, and this tenant has more than its share of them beside other tenants.
+    /// The other tenants that exceed their share of `most` keys, and by a larger factor than `tenant` would with another
+    /// key. The largest factor comes first. `claim` gives the bytes that a share follows, and 0 for no share.
+    pub(super) fn tenants_further_above_share(
+        &self,
+        index: &Index,
+        tenant: &TenantEntry,
+        most: u64,
+        claim: fn(&TenantEntry) -> u64,
+    ) -> Vec<u32> {
+        let keys_per_byte =
+            |keys: u64, of: &TenantEntry| (u128::from(keys) << 64).checked_div(claim(of).into());
+        let Some(own) = keys_per_byte(tenant.charged_keys() + 1, tenant) else { return Vec::new() };
+        let above = index.tenants.iter().filter(|it| it.charged_keys() > self.share_of(most, claim(it)));
+        let mut further: Vec<_> = above
+            .filter_map(|it| Some((keys_per_byte(it.charged_keys(), it)?, it.home.number)))
+            .filter(|(theirs, _)| *theirs >= own)
+            .collect();
+        further.sort_unstable();
+        further.into_iter().rev().map(|(_, number)| number).collect()
+    }
+
+    /// The keys that other tenants' reserves stand for, or that those tenants will never give back.
+    fn keys_kept_for_others(&self, index: &Index, tenant: &TenantEntry, most: u64) -> u64 {
+        let others = index.tenants.iter().filter(|it| it.live && it.home.number != tenant.home.number);
+        let kept = |it: &TenantEntry| {
+            let held = if it.never_evicts() { it.charged_keys() } else { 0 };
+            held.max(self.share_of(most, it.guaranteed_bytes()))
+        };
+        others.map(kept).fold(0, u64::saturating_add)
+    }
+
+    /// Whether this tenant has more than its share of the keys, and another key would come at other tenants' cost.
     fn crowds_others_out(&self, index: &Index, tenant: &TenantEntry) -> bool {
         let Some(quota_bytes) = tenant.quota_bytes else { return false };
         let size_of = |limit| self.quotas.eviction_goal_of(index, limit).size;
         let most = size_of(CapacityLimit::MaxKeys).min(size_of(CapacityLimit::Inodes));
-        let own = tenant.usage.keys - tenant.hidden.keys;
+        let own = tenant.charged_keys();
+        if own <= self.share_of(most, quota_bytes) {
+            return false;
+        }
         let all = index.charged().keys;
-        let is_short = all >= percent(most, self.settings.quota.low_percent);
-        is_short && own < all && own > self.share_of(most, quota_bytes)
+        let is_short = own < all && all >= percent(most, self.settings.quota.low_percent);
+        if tenant.never_evicts() {
+            let kept = self.keys_kept_for_others(index, tenant, most);
+            return is_short || kept > 0 && own.saturating_add(kept) >= most;
+        }
+        let claim = |it: &TenantEntry| it.quota_bytes.unwrap_or(it.reserve_bytes);
+        is_short && self.tenants_further_above_share(index, tenant, most, claim).is_empty()
     }
 
     /// Refuses another file in `parent` if its tenant has too many open. A staged or deleted one takes an inode too.
@@ -90,10 +138,8 @@ impl Evictor {
 
     /// Whether a tenant may get another key, which may be empty. Without a quota, only the store's limits apply.
     fn has_room_for_empty_key(&self, index: &Index, tenant: &TenantEntry) -> bool {
-        let keys = tenant.usage.keys - tenant.hidden.keys;
-        let empty = keys.saturating_sub(index.nonempty_key_count(tenant));
         let least = MIN_ALLOWANCE.min(self.settings.quota.max_keys.unwrap_or(u64::MAX) / 8);
-        tenant.quota_bytes.is_none() || empty < self.allowance(index, tenant, least)
+        tenant.quota_bytes.is_none() || index.empty_key_count(tenant) < self.allowance(index, tenant, least)
     }
 
     /// Makes room for a new directory in `parent`, at the cost of its own tenant.

@@ -6,6 +6,7 @@
 
 pub(super) mod admission;
 mod allowance;
+mod deleted_files;
 mod directories;
 mod expiry;
 pub(super) mod relief;

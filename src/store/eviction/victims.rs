@@ -2,7 +2,7 @@
 //!
 //! Victims come first from tenants that have more than their share of the exceeded limit. Next, the eviction policy
 //! chooses among all keys that no reserve protects. If a publication still lacks room, it takes the place of keys in its
-//! own tenant's reserve, and last of all empty directories are removed.
+//! own tenant's reserve, or under a limit on keys in a more crowded one. Last of all empty directories are removed.
 //!
 //! Each evictor claims its victim, so many threads can delete at once. An evictor claims a victim only if those already
 //! being deleted would free too little for all waiting puts. Otherwise it waits for those deletions.
@@ -23,9 +23,9 @@ use crate::store::metering::tally::PutNeedingSpace;
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 use crate::store::threads::turn::TimeSlice;
 
-/// Under a limit on the number of keys, a tenant's share of empty keys is at least this many (or a quarter of the limit,
+/// Under a limit on the number of keys, a tenant's share is at least this many (or a quarter of the limit,
 /// if less), so that a tiny tenant has room for its lock files.
-const MIN_EMPTY_KEYS_ALLOWED_PER_TENANT: u64 = 64;
+const MIN_SHARE_OF_KEYS: u64 = 64;
 
 /// The most victims that a put chooses before it evicts the first.
 const MAX_VICTIMS_CHOSEN_AT_ONCE: usize = 256;
@@ -217,14 +217,14 @@ impl<'a> VictimChooser<'a> {
         let search = self.evicting.next_victim(index, self.level, self.by, &mut self.payers, except);
         match (search, self.by) {
             (Search::Nothing, EvictionRequester::Writer { tenant, replaces, .. }) => {
-                self.find_victim_in_own_reserve(index, PutNeedingSpace { tenant, replaces })
+                self.find_victim_in_reserves(index, PutNeedingSpace { tenant, replaces })
             }
             _ => self.choice_from_search_result(index, search, false),
         }
     }
 
-    /// Looks for a victim among the keys within the writing tenant's own reserve (its guaranteed share of the store).
-    fn find_victim_in_own_reserve(&mut self, index: &mut Index, put: PutNeedingSpace) -> VictimChoice {
+    /// Looks for a victim for a put among the keys that reserves (guaranteed shares of the store) protect.
+    fn find_victim_in_reserves(&mut self, index: &mut Index, put: PutNeedingSpace) -> VictimChoice {
         let level = self.level;
         let adds = self.by.usage_to_add();
         let spares_reserve = match level.limit {
@@ -250,10 +250,8 @@ impl<'a> VictimChooser<'a> {
         if self.ongoing_evictions_will_free(index, Some(put.tenant), wanted) {
             return VictimChoice::Wait;
         }
-        let search = index.find_victim_excluding(
-            Some(put.tenant),
-            keys_excluded_from_eviction(level, put.replaces, &self.stuck),
-        );
+        let except = keys_excluded_from_eviction(level, put.replaces, &self.stuck);
+        let search = self.evicting.next_reserved_victim(index, level, put.tenant, except);
         self.choice_from_search_result(index, search, true)
     }
 
@@ -389,7 +387,7 @@ impl Evictor {
                 ..keys_excluded_from_eviction(level, put.replaces, &[])
             };
             let search = match self.next_victim(&mut index, level, by, &mut payers, except) {
-                Search::Nothing => index.find_victim_excluding(Some(put.tenant), except),
+                Search::Nothing => self.next_reserved_victim(&mut index, level, put.tenant, except),
                 search => search,
             };
             match search {
@@ -399,6 +397,26 @@ impl Evictor {
             }
         }
         false
+    }
+
+    /// Chooses a victim in the reserve of the tenant `writer`. A reserve is measured in bytes, so under a limit on keys
+    /// the tenants that have more keys for their reserves go first.
+    fn next_reserved_victim(
+        &self,
+        index: &mut Index,
+        level: EvictionGoal,
+        writer: u32,
+        except: VictimSearchExclusions<'_>,
+    ) -> Search {
+        let own = index.tenants.get(writer as usize).filter(|_| level.limit.counts_keys());
+        let crowded = own.map(|own| {
+            self.tenants_further_above_share(index, own, level.size, TenantEntry::guaranteed_bytes)
+        });
+        let payers = crowded.into_iter().flatten().chain([writer]);
+        payers
+            .map(|payer| index.find_victim_excluding(Some(payer), except))
+            .find(|search| *search != Search::Nothing)
+            .unwrap_or(Search::Nothing)
     }
 
     /// Chooses the next victim. If the limit is a tenant's quota, the victim comes from that tenant. For any other limit,
@@ -451,11 +469,13 @@ impl Evictor {
                     Some(payer),
                     VictimSearchExclusions { keeps_reserve: true, ..except },
                 ) {
-                    // A just-closed value may be a temporary file, so other tenants' keys go before it.
-                    Search::Found(id) if index.order.is_young(id.slot()) => {}
-                    // An empty value that its tenant's reserve protects is evicted only to meet a limit on key count.
+                    // A just-closed value may be a temporary file, and other tenants' keys go before it if its
+                    // tenant has only too many bytes, as it has whenever it writes many values at once.
+                    Search::Found(id) if index.order.is_young(id.slot()) && !level.limit.counts_keys() => {}
+                    // A reserve protects empty values too, unless they alone exceed their tenant's share of the keys.
                     Search::Found(id)
-                        if !level.limit.counts_keys() && index.is_protected_by_reserve(id.slot()) => {}
+                        if index.is_protected_by_reserve(id.slot())
+                            && !self.has_too_many_empty_keys(index, payer, level) => {}
                     Search::Nothing => {}
                     search => return search,
                 }
@@ -480,9 +500,7 @@ impl Evictor {
     }
 
     /// How many bytes or keys a tenant uses beyond its share of a limit; 0 for a tenant without a quota. Of a limit on
-    /// bytes, the share is the tenant's quota, and on the disk its open files count too. Under a limit on keys only empty
-    /// keys count, since the quota bounds the others: the share is the same fraction of the limit as the tenant's quota
-    /// is of the store's.
+    /// bytes, the share is the tenant's quota, and on the disk its open files count too.
     fn tenant_usage_above_share_of_limit(
         &self,
         index: &Index,
@@ -498,11 +516,19 @@ impl Evictor {
             };
             return (tenant.charged_bytes() + open).saturating_sub(quota);
         }
-        let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quotas.quota_bytes().max(1));
-        let share = u64::try_from(share)
-            .unwrap_or(u64::MAX)
-            .max(MIN_EMPTY_KEYS_ALLOWED_PER_TENANT.min(level.size / 4));
-        index.empty_key_count(tenant).saturating_sub(share)
+        tenant.charged_keys().saturating_sub(self.share_of_keys(level, quota))
+    }
+
+    fn share_of_keys(&self, level: EvictionGoal, quota_bytes: u64) -> u64 {
+        self.share_of(level.size, quota_bytes).max(MIN_SHARE_OF_KEYS.min(level.size / 4))
+    }
+
+    fn has_too_many_empty_keys(&self, index: &Index, number: u32, level: EvictionGoal) -> bool {
+        let tenant = &index.tenants[number as usize];
+        level.limit.counts_keys()
+            && tenant
+                .quota_bytes
+                .is_some_and(|it| index.empty_key_count(tenant) > self.share_of_keys(level, it))
     }
 }
 

@@ -542,7 +542,7 @@ impl Index {
 
     /// Counts a tenant's linked keys that take no space, which no quota limits.
     pub(in crate::store) fn empty_key_count(&self, tenant: &TenantEntry) -> u64 {
-        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(self.nonempty_key_count(tenant))
+        tenant.charged_keys().saturating_sub(self.nonempty_key_count(tenant))
     }
 
     pub(in crate::store) fn nonempty_key_count(&self, tenant: &TenantEntry) -> u64 {

@@ -33,6 +33,10 @@ pub(in crate::store) struct OpenFileBytesByTenant {
 tables!(OpenFileBytesByTenant { unlinked, written, nodes });
 
 impl OpenFileBytesByTenant {
+    pub(in crate::store) fn unlinked_bytes_of_tenant(&self, tenant: u32) -> u64 {
+        self.unlinked.get(&tenant).copied().unwrap_or(0)
+    }
+
     pub(in crate::store) fn total_bytes_of_tenant(&self, tenant: u32) -> u64 {
         [&self.unlinked, &self.written].into_iter().filter_map(|bytes| bytes.get(&tenant)).sum()
     }
@@ -57,6 +61,16 @@ impl Index {
     /// Returns the bytes counted for a node that is unlinked but open. They are updated when its last writer closes it.
     pub(in crate::store) fn unlinked_bytes_of(&self, id: NodeId) -> u64 {
         self.open.get(&id).map_or(0, |opened| opened.unlinked_bytes)
+    }
+
+    /// Whether `used_bytes` and a tenant's deleted open files exceed its quota. Retained keys are left out, because they
+    /// never make a put fail.
+    pub(in crate::store) fn exceeds_quota_with_deleted_files(&self, tenant: u32, used_bytes: u64) -> bool {
+        let quota = self.tenants.get(tenant as usize).and_then(|it| it.quota_bytes);
+        quota.is_some_and(|quota| {
+            let held = used_bytes.saturating_add(self.open_bytes.unlinked_bytes_of_tenant(tenant));
+            held.saturating_sub(self.retentions.usage(Some(tenant)).bytes) > quota
+        })
     }
 
     /// Sets the bytes counted for an unlinked node. Does nothing unless it is open.

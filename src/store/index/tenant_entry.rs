@@ -45,6 +45,11 @@ impl TenantEntry {
         self.usage.bytes - self.hidden.bytes
     }
 
+    /// The tenant's keys, without those that a removal has hidden.
+    pub(in crate::store) fn charged_keys(&self) -> u64 {
+        self.usage.keys - self.hidden.keys
+    }
+
     /// How much of the store's quota the tenant can count on: its reserve, or its whole quota if it never evicts.
     pub(in crate::store) fn guaranteed_bytes(&self) -> u64 {
         if self.never_evicts() { self.quota_bytes.unwrap_or(0) } else { self.reserve_bytes }

@@ -2,7 +2,7 @@
 //!
 //! Open files are those being written (staged, deferred, unnamed, or growing in place), which can be discarded, and
 //! deleted ones that are still open, which cannot: their tenant's new values are refused instead. While there is room,
-//! nobody is refused, whatever its quota.
+//! a tenant is refused only if the published files that it keeps open, deleted or not, exceed its quota.
 //!
 //! # Room for open files (docs/reference/capacity.md)
 //!
@@ -25,6 +25,7 @@ use std::collections::HashMap;
 
 use super::SpaceMeter;
 use super::samples::sum_bytes_by_tenant;
+use crate::at_once::require_blocking_allowed;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
@@ -267,6 +268,29 @@ impl SpaceMeter {
         let is_own_quota = shortage == OpenFileSpaceShortage::AboveQuota
             && holdings.total_bytes_of_open_files() <= holdings.quota_bytes;
         Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence)
+    }
+
+    /// Refuses a tenant's new value or edit if the stored and deleted files that it keeps open exceed its quota.
+    pub(in crate::store) fn refuse_if_open_files_exceed_quota(&self, number: u32) -> Result<()> {
+        let mut index = self.index.lock();
+        if !index.loans.kept_open.is_empty() && index.holds_more_than_quota(number) {
+            drop(index);
+            // The daemon sees no close of a lent descriptor, so it looks before it refuses.
+            require_blocking_allowed("a check of lent files")?;
+            self.records.poll_deleted_open_records();
+            index = self.index.lock();
+        }
+        if !index.holds_more_than_quota(number) {
+            return Ok(());
+        }
+        let tenant = index.tenants[number as usize].home.tenant.clone();
+        drop(index);
+        let sentence = format!(
+            "tenant {tenant} holds more than its quota in open files, including deleted ones, so a write was \
+             refused; close some of them"
+        );
+        self.errors.note_error_about(ErrorSubject::Keys(tenant), sentence.clone());
+        Err(Error::new(Kind::TenantQuota, sentence))
     }
 
     /// Refuses a tenant's new value if deleted but open files alone take so much space that the tenant's writes would fail.

@@ -274,6 +274,22 @@ impl Index {
         bytes
     }
 
+    /// Whether a tenant's open files, deleted or not, would keep it above its quota if all its closed keys were evicted.
+    pub(super) fn holds_more_than_quota(&self, number: u32) -> bool {
+        let Some(tenant) = self.tenants.get(number as usize) else { return false };
+        let exceeds = |bytes| self.exceeds_quota_with_deleted_files(number, bytes);
+        if !exceeds(tenant.charged_bytes()) {
+            return false;
+        }
+        let open = self.unpinned_bytes_of(self.open_nodes()).get(&number).copied().unwrap_or(0);
+        let directories = self.directories.get(&number).map_or(0, |tally| tally.bytes);
+        match self.open_bytes.unlinked_bytes_of_tenant(number) {
+            // Keys that are open can still have grown in place beyond the quota.
+            0 => tenant.quota_bytes.is_some_and(|quota| open > quota),
+            _ => tenant.never_evicts() || exceeds(tenant.pinned_bytes + open + directories),
+        }
+    }
+
     /// The most that eviction can free on the disk: the bytes outside all pins, reserves and open files.
     pub(in crate::store) fn evictable_disk_bytes(&self) -> u64 {
         let open = self.open_nodes().filter(|id| self.linked(*id).is_ok() && !self.is_hidden_by_removal(*id));

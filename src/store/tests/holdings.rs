@@ -54,3 +54,40 @@ fn a_writer_pays_for_a_reserve_unless_eviction_can_make_the_room() {
     put(&bench, b"evictable", &VALUE.repeat(16)).unwrap();
     assert!(!bench.meter().snapshot_open_file_space(&written, Some(space)).is_any_tenant_refused());
 }
+
+#[test]
+fn a_tenant_pays_for_its_deleted_open_files_with_its_own_keys() {
+    let bench = of_size(8192);
+    bench.set_tenant_quota(&Tenant::default_tenant(), Some(4 * VALUE.len() as u64)).unwrap();
+    let [a, b, ..] = [b"a", b"b", b"c", b"d"].map(|name| put(&bench, name, &VALUE).unwrap());
+    let held = [a, b].map(|id| bench.keep_open(id));
+    for name in [b"e", b"f", b"g", b"h"] {
+        put(&bench, name, &VALUE).unwrap();
+    }
+    assert_eq!(names(&bench), ["b", "g", "h"], "`a` is evicted, and evicting `b` would free nothing");
+    drop(held);
+    put(&bench, b"i", &VALUE).unwrap();
+    assert_eq!(names(&bench), ["b", "g", "h", "i"]);
+}
+
+#[test]
+fn a_tenant_cannot_hold_more_than_its_quota_open_although_the_store_has_room() {
+    for evict in [crate::config::TenantEviction::Auto, crate::config::TenantEviction::Never] {
+        for unlinks in [false, true] {
+            let bench = of_size(8192);
+            let limit = |limits: &mut crate::store::records::tenant_limits::TenantLimits| {
+                limits.quota_bytes = Some(4 * VALUE.len() as u64);
+                limits.evict = evict;
+            };
+            bench.change_tenant_limits(&Tenant::default_tenant(), limit).unwrap();
+            let mut held = Vec::new();
+            let refusal = (0..20u8).map(|n| [b'a' + n]).try_for_each(|name| {
+                held.push(bench.keep_open(put(&bench, &name, &VALUE)?));
+                if unlinks { bench.unlink(default_dir(&bench), &name).map(drop) } else { Ok(()) }
+            });
+            assert_eq!(refusal.map_err(|e| e.kind()), Err(Kind::TenantQuota), "{evict:?}, {unlinks}");
+            assert!((3..=5).contains(&held.len()), "{evict:?}, {unlinks}: {}", held.len());
+            bench.sound();
+        }
+    }
+}

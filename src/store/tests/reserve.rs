@@ -202,3 +202,45 @@ fn a_leaving_victim_takes_its_shadow_from_the_reserve() {
     index.departures.victims.insert(victim, crate::store::index::waiting::PutQueuePosition::LAST);
     assert!(index.is_protected_by_reserve(other.slot()));
 }
+
+/// The store has room for 400 keys, so each MiB of a tenant's quota or reserve is a share of 25.
+#[test]
+fn the_tenant_that_is_furthest_above_its_share_of_the_keys_gives_them_up() {
+    use crate::config::TenantEviction::{Auto, Never};
+    const MIB: u64 = 1 << 20;
+    // The hoarder's quota, reserve and mode, and the neighbour's quota, which is also its reserve.
+    for (quota, reserve, evict, of_neighbour, wanted) in [
+        (Some(4 * MIB), None, Auto, 4 * MIB, 150),
+        (Some(4 * MIB), Some(4 * MIB), Auto, 4 * MIB, 150),
+        (None, Some(4 * MIB), Auto, 4 * MIB, 150),
+        (Some(4 * MIB), None, Never, 8 * MIB, 190),
+    ] {
+        let case = format!("{quota:?}, {reserve:?}, {evict:?}");
+        let bench = with_limits(16 * 1024, Some(400), PolicyName::Lru);
+        let t = reserving(&bench, of_neighbour, &[]);
+        bench.set_tenant_quota(&tenant("t"), Some(of_neighbour)).unwrap();
+        bench
+            .change_tenant_limits(&Tenant::default_tenant(), |limits| {
+                (limits.quota_bytes, limits.reserve_bytes, limits.evict) = (quota, reserve, evict);
+            })
+            .unwrap();
+        let stored = (0..400).take_while(|n| put(&bench, format!("{n}").as_bytes(), b"v").is_ok()).count();
+        assert_eq!(stored, if evict == Never { 200 } else { 400 }, "{case}");
+        for n in 0..wanted {
+            put_in(&bench, t, format!("{n}").as_bytes(), b"v").unwrap();
+        }
+        assert_eq!(names_of(&bench, t).len(), wanted, "{case}");
+        bench.sound();
+    }
+}
+
+#[test]
+fn a_tenant_above_its_share_of_the_keys_pays_before_one_without_a_reserve() {
+    let bench = with_limits(16 * 1024, Some(400), PolicyName::Lru);
+    let t = bench.make_own_tenant(b"t", 0o755).unwrap();
+    bench.set_tenant_quota(&tenant("t"), Some(4 << 20)).unwrap();
+    for (top, numbers) in [(default_dir(&bench), 0..50), (t, 0..300), (default_dir(&bench), 50..200)] {
+        numbers.for_each(|n| _ = put_in(&bench, top, format!("{n}").as_bytes(), b"v").unwrap());
+    }
+    assert_eq!(names(&bench).len(), 200);
+}

@@ -199,11 +199,9 @@ impl World<'_> {
         let is_near_quota = |(name, account): (&&str, &Account)| {
             let is_involved = self.tenant_of(op).is_none_or(|own| own == *name);
             is_involved
-                && self
-                    .model
-                    .limits_of(name)
-                    .quota_bytes
-                    .is_some_and(|quota| account.bytes + needs > low(quota))
+                && self.model.limits_of(name).quota_bytes.is_some_and(|quota| {
+                    account.bytes + self.deleted_open_bytes(Some(name)) + needs > low(quota)
+                })
         };
         let used: u64 = self.accounts.values().map(|account| account.bytes).sum();
         self.is_full

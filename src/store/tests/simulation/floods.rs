@@ -14,7 +14,11 @@ fn directory(store: &std::sync::Arc<Store>, parent: NodeId, name: &[u8]) -> Resu
     store.make_dir(parent, name, Owner { mode: 0o755, ..owner() })
 }
 
-const FLOODS: [(&str, Flood); 7] = [
+/// The flood whose values stay open after their eviction.
+const OPEN_VALUES: &str = "open values";
+
+const FLOODS: [(&str, Flood); 8] = [
+    (OPEN_VALUES, |store, top, name| put_in(store, top, name, &VALUE)),
     ("directories", directory),
     ("nested directories", |store, top, name| (0..8).try_fold(top, |at, _| directory(store, at, name))),
     ("empty keys", |store, top, name| put_in(store, top, name, b"")),
@@ -54,14 +58,23 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
             store.set_tenant_reserve(&tenant("reserved"), Some(1 << 20)).unwrap();
             let put = |top, n: u32| put_in(&store, top, n.to_string().as_bytes(), &VALUE).unwrap();
             let kept: Vec<_> = (0..20).flat_map(|n| [put(reserved, n), put(plain, n)]).collect();
+            let mut held = Vec::new();
             for n in 0..1600 {
-                if let Err(e) = flood(&store, flooder, n.to_string().as_bytes()) {
+                let made = flood(&store, flooder, n.to_string().as_bytes());
+                held.extend(made.iter().filter(|_| what == OPEN_VALUES).map(|id| store.keep_open(*id)));
+                if let Err(e) = made {
                     // Only a mount protects a new directory from being reclaimed.
                     let is_refusal = matches!(e.kind(), Kind::TenantQuota | Kind::NoSpace | Kind::NotFound);
                     assert!(is_refusal, "{what}, {evict:?}: {e}");
                 }
                 store.evictor().evict_to_watermarks();
             }
+            let taken = {
+                let index = store.index().lock();
+                index.tenant_of(flooder).unwrap().charged_bytes() + index.unlinked_bytes
+            };
+            assert!(taken <= quota_bytes + 2 * VALUE.len() as u64, "{what}, {evict:?}: {taken}");
+            drop(held);
             let lost = kept.iter().filter(|id| read(&store, **id).is_none()).count();
             assert_eq!(lost, 0, "{what}, {evict:?}");
             put(reserved, 20);

@@ -148,17 +148,23 @@ impl World<'_> {
         keys.count().saturating_sub(self.held_keys().filter(|it| it.tenant == name).count())
     }
 
-    /// Whether the deleted and removed files that are still open exceed the store's quota, or this tenant's exceed its own
-    /// quota. The tenant's new values are then refused.
-    pub(super) fn hoards(&self, name: &str) -> bool {
+    /// The bytes of the deleted and removed files that are still open, of one tenant or of all.
+    pub(super) fn deleted_open_bytes(&self, name: Option<&str>) -> u64 {
         let in_trash = files_below(&self.disk.store().join("data/.trash"));
         let has_no_key =
             |file: &HeldFile| file.is_deleted || in_trash.iter().any(|it| it.ino() == file.inode);
-        let deleted: Vec<_> = self.held_files().into_iter().filter(has_no_key).collect();
-        let all: u64 = deleted.iter().map(|file| file.bytes).sum();
-        let own: u64 = deleted.iter().filter(|file| file.tenant == name).map(|file| file.bytes).sum();
-        all > self.binding.quota_bytes()
-            || self.model.limits_of(name).quota_bytes.is_some_and(|quota| own > quota)
+        let deleted = self.held_files().into_iter().filter(has_no_key);
+        deleted.filter(|file| name.is_none_or(|name| file.tenant == name)).map(|file| file.bytes).sum()
+    }
+
+    /// Whether the deleted open files exceed the store's quota, or this tenant has open files and exceeds its own. The tenant's new values
+    /// may then be refused.
+    pub(super) fn hoards(&self, name: &str) -> bool {
+        let own = self.deleted_open_bytes(Some(name));
+        let stored = self.accounts.get(name).map_or(0, |account| account.bytes);
+        self.deleted_open_bytes(None) > self.binding.quota_bytes()
+            || self.held_files().iter().any(|file| file.tenant == name)
+                && self.model.limits_of(name).quota_bytes.is_some_and(|quota| stored + own > quota)
     }
 
     /// Whether a tenant with a quota has an eighth of the few inodes open, which is the least that it is allowed.
@@ -298,14 +304,8 @@ impl World<'_> {
         may_go.map(|(path, _)| path.clone()).collect()
     }
 
-    /// Whether a key takes bytes of its tenant's quota. An empty one does if its attributes need a block of their own.
-    fn takes_a_block(&self, path: &Path) -> bool {
-        node(self.store(), path).is_ok_and(|id| self.store().index().lock().counted_bytes(id) > 0)
-    }
-
     /// Checks that eviction is fair when the number of keys is the limit. While one tenant has more than its share of
-    /// empty keys, a tenant without a quota loses no key. While none has, a quota changes nothing for a tenant within
-    /// its share of all keys.
+    /// the keys, a tenant without a quota loses no key. While none has, a quota changes nothing for a tenant within its share.
     fn check_shares(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         if !self.binding.counts_keys() || outcome.evictions.for_room == 0 {
             return Ok(());
@@ -315,10 +315,8 @@ impl World<'_> {
             let share = model.limits_of(name).quota_bytes.map_or(u64::MAX, |quota| {
                 (MOST_KEYS * quota / self.binding.quota_bytes()).max(MOST_KEYS / 4)
             });
-            let is_empty =
-                |path: &&Path| path.tenant == name && model.value(path).is_some_and(|v| v.bytes.is_empty());
-            let takes_no_block = |path: &&Path| !self.takes_a_block(path);
-            (model.tree.keys().filter(is_empty).filter(takes_no_block).count() as u64).saturating_sub(share)
+            let is_key = |path: &&Path| path.tenant == name && model.tree[*path] != Entry::Dir;
+            (model.tree.keys().filter(is_key).count() as u64).saturating_sub(share)
         };
         let has_more_keys_than_share = |name: &str| {
             let share =
@@ -333,7 +331,8 @@ impl World<'_> {
             && self.accounts.iter().all(|(name, account)| {
                 let adds = if *name == path.tenant { data.length as u64 + 2 * GRANT_BLOCK_BYTES } else { 0 };
                 let quota = seen.limits_of(name).quota_bytes.unwrap_or(u64::MAX);
-                beyond_share(&self.model, name) == 0 && account.bytes + adds <= quota
+                let used = account.bytes + self.deleted_open_bytes(Some(name));
+                beyond_share(&self.model, name) == 0 && used + adds <= quota
             })
         {
             let lost = self
