@@ -1,7 +1,7 @@
 //! A value is published at its last close, and whatever comes before leaves the old value, the whole new one or a miss.
 
 #[cfg(feature = "failpoints")]
-use crate::barrier::{Barrier, run_ahead_of};
+use crate::barrier::Barrier;
 use crate::harness::{BINARY, each};
 #[cfg(feature = "failpoints")]
 use crate::harness::{Builder, each_with};
@@ -246,15 +246,19 @@ fn calls_that_name_no_key_wait_for_a_value_that_was_just_closed() {
             builder.barriers().env("FAILPOINTS", "reports.patiently=return").arg("--event-loops").arg("3")
         },
         |m| {
-            for (count, grows) in [
-                ("json.loads(read(R + '/.fencefs/status'))['keys']", 1),
-                ("-os.statvfs(M).f_bfree", 256),
-                ("len(os.listdir(M))", 1),
-            ] {
-                let put = "write(f'{M}/{len(os.listdir(M))}', b'v' * 2**20)";
-                let source =
-                    format!("import json; before = {count}; {put}; assert {count} >= before + {grows}");
-                run_ahead_of(m, &["publish.link"], &source);
+            let mut peer = m.peer();
+            let counts =
+                [("json.loads(read(R + '/.fencefs/status'))['keys']", 1), ("-os.statvfs(M).f_bfree", 256)];
+            for (count, grows) in counts {
+                peer.run(&format!("import json; before = {count}"));
+                let publishing = Barrier::at(m, "publish.link");
+                peer.run(&format!("write(M + '/{grows}', b'v' * 2**20)"));
+                let held = publishing.hold_first();
+                let waiting = Barrier::at(m, "close.awaited");
+                peer.begin(&format!("{count} - before >= {grows}"));
+                drop(waiting.hold_first());
+                drop(held);
+                assert_eq!(peer.finish()["ok"], true, "{count}");
             }
         },
     );

@@ -195,7 +195,13 @@ impl FileIo {
     /// good, since it then lacks data whatever its writer does next.
     fn check_space_for_write(&self, handle: &Handle, file: &File, at: u64, bytes: u64) -> Result<()> {
         match (handle.node_edited_in_place(), &handle.writing) {
-            (Some(id), _) => self.capacity.grant_and_check_edit_growth(id, file, at.saturating_add(bytes)),
+            (Some(id), _) => {
+                let end = at.saturating_add(bytes);
+                if handle.replaces_in_place {
+                    self.capacity.require_edited_size_within_quota(id, end)?;
+                }
+                self.capacity.grant_and_check_edit_growth(id, file, end)
+            }
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;
                 handle.refuse_growth_for_map(at)?;

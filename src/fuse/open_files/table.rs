@@ -150,6 +150,8 @@ pub(crate) struct Handle {
     pub(crate) writing: Option<Arc<PendingWrite>>,
     /// The node that this handle edits in place.
     pub(crate) edits: Option<NodeId>,
+    /// The handle has emptied a log or a locked key in place, as a shell does, which would not notice an error of its close.
+    pub(crate) replaces_in_place: bool,
     pub(crate) client: FileOpenerIdentity,
     /// The id of the thread that opened the file.
     pub(crate) opened_by: u32,

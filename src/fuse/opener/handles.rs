@@ -247,6 +247,8 @@ impl FileOpener {
             HandleAccess::Edit(file) => (open.file.with_other_descriptor(file), None, Some(open.node)),
             HandleAccess::Write(writing) => (writing.file.clone(), Some(writing), None),
         };
+        let replaces_in_place =
+            op.flags.truncates() && !op.flags.reads() && edits.is_some_and(|id| !self.tree.is_plain(id));
         let client = self.opens.client_of_caller(op.who);
         let opened_by = op.who.tid;
         let progress = SequentialReadDetector::default();
@@ -255,6 +257,7 @@ impl FileOpener {
             file,
             writing,
             edits,
+            replaces_in_place,
             client,
             opened_by,
             progress,
@@ -296,7 +299,9 @@ impl FileOpener {
             // The backing file and the page cache of a shared inode hold the old value.
             _ if handle.is_overwriting_through_old_inode() => FopenFlags::FOPEN_DIRECT_IO,
             _ if open.uses.has_foreign_backing.load(Ordering::Relaxed) => FopenFlags::FOPEN_DIRECT_IO,
-            Some(_) if open.uses.cut.cause.get().is_some() => FopenFlags::FOPEN_DIRECT_IO,
+            Some(_) if handle.replaces_in_place || open.uses.cut.cause.get().is_some() => {
+                FopenFlags::FOPEN_DIRECT_IO
+            }
             Some(_) if flags.writes() && self.must_route_writes_through_daemon(open, flags) => {
                 FopenFlags::FOPEN_DIRECT_IO
             }
@@ -323,8 +328,6 @@ impl FileOpener {
         })
             // A published value that is opened with O_RDWR keeps passthrough, since programs such as NIXL only read it.
             || any_length && !flags.reads()
-            // A shell that empties a log or a locked key would not learn of a lack of room from its close.
-            || flags.truncates() && !flags.reads() && open.writing.is_none() && !self.tree.is_plain(open.node)
             // O_DSYNC writes must reach the daemon: their sync publishes the value, and is noted in its record.
             || flags.has(libc::O_DSYNC)
             // In a tenant that never evicts, a write that exceeds the quota must be refused before it happens.

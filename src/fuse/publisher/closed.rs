@@ -178,6 +178,7 @@ impl ValuePublisher {
         let writes = Arc::clone(&self.writes);
         let begun = Instant::now();
         self.workers.run_job_blocked_on_another_request(move || {
+            stall!("close.awaited");
             for writing in closed {
                 while is_due(&writing) && begun.elapsed() < max_wait_of_reports() {
                     writes.wait_until_unstaged(&[writing.node], HELD_VALUE_POLL_INTERVAL);
