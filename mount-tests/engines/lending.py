@@ -18,9 +18,9 @@ def on_directory(directory, command, argument):
     return argument
 
 
-def ask(directory, command, names, channel=0):
+def ask(directory, command, names, channel=0, flags=0):
     """The name of each key's errno, or 0."""
-    argument = bytearray(struct.pack("4IQ256x7168s", 1, len(names), 0, 0, channel, "\0".join(names).encode()))
+    argument = bytearray(struct.pack("4IQ256x7168s", 1, len(names), flags, 0, channel, "\0".join(names).encode()))
     errors = struct.unpack_from(f"{len(names)}i", on_directory(directory, command, argument), 24)
     return [errno.errorcode.get(error, error) for error in errors]
 
@@ -45,9 +45,9 @@ class Channel:
             os.close(place)
         self.socket = socket.socket(fileno=end)
 
-    def borrow(self, names, below=""):
+    def borrow(self, names, below="", flags=0):
         """A descriptor for each name, or the name of its errno."""
-        errors = ask(f"{self.tenant}/{below}", BORROW, names, self.number)
+        errors = ask(f"{self.tenant}/{below}", BORROW, names, self.number, flags)
         files = socket.recv_fds(self.socket, 1, len(names))[1] if 0 in errors else []
         return [error or files.pop(0) for error in errors]
 

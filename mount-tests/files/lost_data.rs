@@ -1,8 +1,12 @@
 //! A value that may have lost data is never published. A refusal that lost nothing costs nothing.
 
+use rustix::thread::CapabilitySet;
+
 use crate::harness::{BINARY, Builder, can_mount, each_with, has_program};
-use crate::machine::{can_mount_images, has_linux};
+use crate::machine::{can_mount_images, can_mount_with, has_linux};
 use crate::space::full_disk::{on_disk, shipped_on_disk};
+
+const LENDING: &str = include_str!("../engines/lending.py");
 
 /// Linux reports a writeback error once, so the close would find nothing wrong.
 #[cfg(feature = "failpoints")]
@@ -26,10 +30,26 @@ fn a_failed_sync_fails_every_later_call() {
     );
 }
 
-/// A thin disk has no room for the value's data. After the first read has failed to write it back, XFS would give the
-/// second read zeros.
 #[test]
 fn a_value_that_cannot_be_written_back_is_a_miss_for_direct_readers() {
+    read_twice_after_failed_writeback("[os.open(keys + '/k', os.O_RDONLY | os.O_DIRECT)]");
+}
+
+/// The flag says that the borrower verifies checksums, but the value has none.
+#[test]
+fn a_value_that_cannot_be_written_back_is_not_lent() {
+    if can_mount_with(CapabilitySet::DAC_READ_SEARCH | CapabilitySet::LEASE) && has_linux(6, 3) {
+        for flags in [0, 1] {
+            read_twice_after_failed_writeback(&format!(
+                "[fd for fd in Channel(keys).borrow(['k'], flags={flags}) if fd != 'ENOENT']"
+            ));
+        }
+    }
+}
+
+/// A thin disk has no room for the value's data. After the first read has failed to write it back, XFS would give the
+/// second read zeros. `open` is a Python expression for a list with the value's descriptor, if there is one.
+fn read_twice_after_failed_writeback(open: &str) {
     if !can_mount_images() || !has_program("mkfs.xfs") {
         return;
     }
@@ -39,7 +59,8 @@ fn a_value_that_cannot_be_written_back_is_a_miss_for_direct_readers() {
            mount -t tmpfs -o size=100M,huge=never thin $W/thin; truncate -s 320M $W/thin/img
            mkfs.xfs -q $W/thin/img; mount -o loop $W/thin/img $W/disk; $F mount $W/disk/store $W/mnt --size 32MiB
            python3 - $D $W/thin/filler <<'PY'
-import contextlib, mmap, os, subprocess, sys
+{LENDING}
+import contextlib, mmap, subprocess, sys
 keys, filler = sys.argv[1:]
 value = b'v' * (4 << 20)
 with open(keys + '/k', 'wb') as f: f.write(value)
@@ -47,9 +68,10 @@ held = os.open(keys + '/k', os.O_RDONLY)
 with open(filler, 'wb') as f: subprocess.run(['cat', '/dev/zero'], stdout=f, stderr=subprocess.DEVNULL)
 readers = []
 for _ in range(2):
-    with contextlib.suppress(FileNotFoundError): readers.append(os.open(keys + '/k', os.O_RDONLY | os.O_DIRECT))
+    with contextlib.suppress(FileNotFoundError): readers += {open}
 # If the periodic sync came first, the value is whole. Otherwise nobody may have it open.
 for fd in readers:
+    fcntl.fcntl(fd, fcntl.F_SETFL, os.O_DIRECT)
     buffer = mmap.mmap(-1, len(value))
     assert os.preadv(fd, [buffer], 0) == len(value) and buffer[:] == value
 os.remove(filler)

@@ -49,7 +49,9 @@ impl ValueReader {
             self.count_refused_descriptor_request(id, FdPassingRefusalReason::Unverified);
             return Err(refused());
         }
-        let Some((locked, value)) = self.open_unverified_and_locked(id, ReadFrom::PageCache)? else {
+        // A borrower can set O_DIRECT on its descriptor.
+        let from = if client_verifies { ReadFrom::DiskAndVerifies } else { ReadFrom::Disk };
+        let Some((locked, value)) = self.open_unverified_and_locked(id, from)? else {
             return Ok(None);
         };
         if self.records.is_in_legacy_directory(id) {

@@ -8,6 +8,7 @@ use super::ValueReader;
 use crate::at_once::{require_blocking_allowed, run_without_blocking};
 use crate::error::{Error, Kind, Result};
 use crate::os;
+use crate::store::disk::checksum::checksum_of_record;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
 use crate::store::records::lookup::LockedKey;
@@ -19,6 +20,8 @@ pub(crate) enum ReadFrom {
     PageCache,
     /// With O_DIRECT.
     Disk,
+    /// Perhaps with O_DIRECT, but the reader compares the bytes with the value's checksum if there is one.
+    DiskAndVerifies,
 }
 
 impl ValueReader {
@@ -98,8 +101,9 @@ impl ValueReader {
     /// Returns whether the disk has failed to write a value. A read with O_DIRECT would first write the value back, and if
     /// that failed, the next read would get zeros. So the writeback is done here, where its failure is still a miss.
     fn is_damaged_by_writeback(&self, id: NodeId, value: &OpenValue, from: ReadFrom) -> Result<bool> {
-        if from == ReadFrom::Disk
+        if from != ReadFrom::PageCache
             && !self.horizon.is_before_last_sync(value.attr.ctime)
+            && (from == ReadFrom::Disk || checksum_of_record(&value.file)?.is_none())
             && os::may_have_unwritten_pages(&value.file)
         {
             require_blocking_allowed("writing a value back")?;
