@@ -179,7 +179,7 @@ fn a_put_is_refused_however_its_first_part_came_and_its_next_part_comes() {
 }
 
 #[test]
-fn a_put_that_goes_on_with_a_file_of_an_earlier_mount_is_refused() {
+fn a_file_of_an_earlier_mount_is_refused_unless_a_put_starts_over() {
     each(|m| {
         let keys = ["resumed", "pinned", "restarted", "untouched"];
         keys.iter().for_each(|key| write_layer(m, key, 0));
@@ -189,8 +189,37 @@ fn a_put_that_goes_on_with_a_file_of_an_earlier_mount_is_refused() {
         fs::write(m.key("restarted.tmp"), [1; PART_BYTES]).unwrap();
         keys[..3].iter().for_each(|key| write_layer(m, key, 1));
         let refused = Err(ErrorKind::NotFound);
-        assert_eq!(keys.map(|key| rename(m, key)), [refused, refused, Ok(()), Ok(())]);
-        assert_eq!(["resumed.tmp", "pinned.tmp"].map(|key| m.key(key).exists()), [false, true]);
+        assert_eq!(keys.map(|key| rename(m, key)), [refused, refused, Ok(()), refused]);
+        let left = ["resumed.tmp", "pinned.tmp", "untouched.tmp"].map(|key| m.key(key).exists());
+        assert_eq!(left, [false, true, true]);
+    });
+}
+
+#[test]
+fn a_loss_counts_after_an_unmount() {
+    each(|m| {
+        write_layer(m, "key", 0);
+        drop(open(m, "empty"));
+        m.control("remove-all tenant=default wait=60s").0.unwrap();
+        write_layer(m, "key", 1);
+        drop(open(m, "empty"));
+        m.remount();
+        write_layer(m, "empty", 1);
+        assert_eq!(["key", "empty"].map(|key| rename(m, key)), [Err(ErrorKind::NotFound); 2]);
+    });
+}
+
+#[test]
+fn a_node_is_followed_from_its_creation_and_a_link_is_never_refused() {
+    each(|m| {
+        std::os::unix::fs::symlink("target", m.key("link.tmp")).unwrap();
+        m.remount();
+        m.peer().run("os.mknod(M + '/node.tmp'); os.mknod(M + '/lost.tmp')");
+        write_layer(m, "node", 0);
+        assert_eq!(["link", "node"].map(|key| rename(m, key)), [Ok(()); 2]);
+        m.control("remove-all tenant=default wait=60s").0.unwrap();
+        write_layer(m, "lost", 1);
+        assert_eq!(rename(m, "lost"), Err(ErrorKind::NotFound));
     });
 }
 

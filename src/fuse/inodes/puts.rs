@@ -145,13 +145,9 @@ impl InodeNumberMap {
         Some((locked, name))
     }
 
-    /// Whether the temporary file with this name may have lost some of its data.
-    pub(in crate::fuse) fn may_temp_file_lack_part(&self, at: &EntryName) -> bool {
-        if !self.puts.lock().list.has_any_lost_data() {
-            return false;
-        }
-        let put = self.lock_puts_and_hash_path(at).and_then(|(mut locked, name)| locked.state_of(&name));
-        put.is_some_and(|put| put.may_lack_part)
+    /// The state of the put that has this temporary file, or `None` if it is not listed.
+    pub(in crate::fuse) fn unfinished_put(&self, at: &EntryName) -> Option<UnfinishedPutState> {
+        self.lock_puts_and_hash_path(at).and_then(|(mut locked, name)| locked.state_of(&name))
     }
 
     /// Changes the state of a put. Call this before its writer gets the reply.

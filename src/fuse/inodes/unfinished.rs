@@ -238,7 +238,7 @@ impl UnfinishedPuts {
         }
     }
 
-    pub(super) fn has_any_lost_data(&self) -> bool {
+    fn has_any_lost_data(&self) -> bool {
         self.losses > 0
     }
 

@@ -59,7 +59,9 @@ impl DirectoryEditor {
                 let mut staged = owner.stage_value_with_acl(|owner| {
                     self.writer.stage(at.dir, &at.name, RecordKind::File, owner)
                 })?;
-                self.writer.publish(&mut staged, false).map(|_| staged.node())?
+                self.writer.publish(&mut staged, false)?;
+                self.publisher.note_temp_file_created_without_open(&at);
+                staged.node()
             }
         };
         self.cache.invalidate_listing(at.dir);

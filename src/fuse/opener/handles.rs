@@ -210,7 +210,7 @@ impl FileOpener {
         }
         open.uses.edits.fetch_add(edits.into(), Ordering::Relaxed);
         if edits {
-            self.publisher.note_temp_file_reopened(open.node, attr.size);
+            self.publisher.note_temp_file_reopened(open.node);
         }
         if edits || attr.nlink == 0 {
             // The kernel's cached attributes may miss writes through a map, or have the length of the key's newer value.

@@ -8,12 +8,13 @@
 //! - The file was created while its name was still listed. A removal, a crash, a stand-in, an eviction or an expiry
 //!   has then taken the earlier file.
 //! - An open of the file for writing has ended with a failed close, or with its daemon.
-//! - The file was opened for writing while it had data but was not listed, as after an unmount.
+//! - The file is not listed, as after an unmount, or was not listed when a writer opened it.
 //!
 //! A writer that opens the file with O_TRUNC discards the earlier parts itself, and begins a new put.
 //!
 //! A refused rename fails with ENOENT and deletes the temporary file, so the next put under that name succeeds.
-//! If the file is pinned or its tenant never evicts, it stays, and its rename fails until it is replaced.
+//! The file stays if it is not listed or is pinned, or if its tenant never evicts. A program can then read, copy or
+//! unlink it, but its rename fails until it is replaced.
 //!
 //! The list has only digests of paths, in memory, and these follow the rename of a directory. It lasts through
 //! reloads, take-overs and restarts by the supervisor, but not through an unmount, or the death of both the daemon and
@@ -57,6 +58,13 @@ impl ValuePublisher {
         });
     }
 
+    /// Notes that mknod(2) has created a file.
+    pub(crate) fn note_temp_file_created_without_open(&self, at: &EntryName) {
+        self.update_unfinished_put(at, |before| {
+            Some(UnfinishedPutState::after_create(before, false).after_writers_last_close())
+        });
+    }
+
     /// Notes that a temporary file's close is about to succeed. If it was overwritten, earlier data losses are forgotten.
     pub(crate) fn note_temp_file_closed(&self, writing: &PendingWrite) {
         if !writing.is_for_new_key() {
@@ -76,11 +84,9 @@ impl ValuePublisher {
     }
 
     /// Notes an open that edits a published temporary file, which an earlier mount may have left.
-    pub(crate) fn note_temp_file_reopened(&self, id: NodeId, size_bytes: u64) {
-        let unlisted =
-            if size_bytes == 0 { UnfinishedPutState::WHOLE_AND_CLOSED } else { UnfinishedPutState::UNKNOWN };
+    pub(crate) fn note_temp_file_reopened(&self, id: NodeId) {
         if let Ok((dir, name)) = self.tree.parent_and_name(id) {
-            let reopen = |put: Option<_>| Some(put.unwrap_or(unlisted).after_reopen());
+            let reopen = |put: Option<_>| Some(put.unwrap_or(UnfinishedPutState::UNKNOWN).after_reopen());
             self.update_unfinished_put(&EntryName::new(dir, name), reopen);
         }
     }
@@ -114,16 +120,20 @@ impl ValuePublisher {
         own: Option<&PendingWrite>,
     ) -> Result<()> {
         let is_overwrite = own.is_some_and(|own| !own.is_for_new_key());
-        if is_overwrite || !self.is_tracked(at) || !self.inodes.may_temp_file_lack_part(at) {
+        if is_overwrite || !self.is_tracked(at) {
+            return Ok(());
+        }
+        let put = self.inodes.unfinished_put(at);
+        if put.is_some_and(|put| !put.may_lack_part) {
             return Ok(());
         }
         require_blocking_allowed("a temporary file that may lack a part")?;
         let published = self.records.child(at.dir, &at.name);
         let id = own.map(|own| own.node).or(published);
-        let Some(id) = id.filter(|id| !self.records.is_directory(*id)) else { return Ok(()) };
+        let Some(id) = id.filter(|id| self.records.is_regular_file(*id)) else { return Ok(()) };
         let why = "a temporary file was not renamed, since an earlier part of it may have been dropped";
         log::info!("{why}");
-        if self.records.keeps_closed_values(id) || self.records.is_pinned(id) {
+        if put.is_none() || self.records.keeps_closed_values(id) || self.records.is_pinned(id) {
             return Err(Error::new(Kind::NotFound, why));
         }
         if published.is_some() {

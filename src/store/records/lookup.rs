@@ -72,6 +72,10 @@ impl Records {
         self.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::Directory)
     }
 
+    pub(crate) fn is_regular_file(&self, id: NodeId) -> bool {
+        self.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::File)
+    }
+
     /// Returns whether a node is the top directory of a tenant.
     pub(crate) fn is_tenant_dir(&self, id: NodeId) -> bool {
         let index = self.index.lock();
