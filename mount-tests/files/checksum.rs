@@ -7,7 +7,8 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::harness::{Builder, Mount, each, each_with};
+use crate::harness::{BINARY, Builder, Mount, each, each_with};
+use crate::machine::can_mount_images;
 use crate::peer::Peer;
 
 fn summed(builder: Builder) -> Builder {
@@ -36,6 +37,39 @@ fn flip(record: &Path, at: u64) {
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+}
+
+/// The bit flips in the disk's image, so the page cache keeps the right bytes.
+#[test]
+fn a_direct_reader_gets_no_damaged_value_that_is_sound_in_the_page_cache() {
+    if !can_mount_images() {
+        return;
+    }
+    let script = format!(
+        r#"set -e; F={BINARY}; mkdir $W/disk $W/mnt
+           trap '$F umount --lazy $W/mnt || true; umount --lazy $W/disk' EXIT
+           truncate -s 256M $W/img; mkfs.ext4 -q -b 4096 $W/img; mount -o loop $W/img $W/disk
+           $F mount $W/disk/store $W/mnt --size 32MiB --checksum on
+           python3 - $W/mnt/default $W/img <<'PY'
+import mmap, os, sys
+keys, image = sys.argv[1:]
+def load(key):
+    try: fd = os.open(key, os.O_RDONLY | os.O_DIRECT)
+    except FileNotFoundError: return None
+    buffer = mmap.mmap(-1, 4 << 20)
+    length = os.preadv(fd, [buffer], 0)
+    os.close(fd)
+    return buffer[:length]
+for key, length in (keys + '/short', 100), (keys + '/even', 2 << 20), (keys + '/held', (3 << 20) + 100):
+    value = os.urandom(length)
+    with open(key, 'wb') as f: f.write(value); f.flush(); os.fsync(f.fileno())
+    if key.endswith('held'): held = open(key, 'rb')
+    assert load(key) == value
+    with open(image, 'r+b') as f, mmap.mmap(f.fileno(), 0) as disk: disk[disk.find(value[-64:])] ^= 1
+    assert load(key) is None, key
+PY"#
+    );
+    Builder::new().mount().shell(&script).ok();
 }
 
 #[test]

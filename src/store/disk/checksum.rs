@@ -73,6 +73,22 @@ pub fn read_sum(file: &File) -> Result<(u64, u64)> {
     }
 }
 
+/// Reads a whole file past the page cache, and returns its XXH3-64.
+pub(in crate::store) fn read_sum_from_disk(file: &File) -> Result<u64> {
+    const READ_BYTES: usize = 2 << 20;
+    let mut hasher = Xxh3::new();
+    let mut at = 0;
+    loop {
+        let bytes =
+            os::direct::read_at(file, at, READ_BYTES).map_err(|e| Error::os("cannot read a record", e))?;
+        hasher.update(&bytes);
+        at += bytes.len() as u64;
+        if bytes.len() < READ_BYTES {
+            return Ok(hasher.digest());
+        }
+    }
+}
+
 /// The running checksum of a value that is written through the daemon. It is valid while the writes are
 /// sequential.
 #[derive(Default)]

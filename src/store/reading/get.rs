@@ -74,7 +74,14 @@ impl ValueReader {
     ) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
         if self.verifies_at_open(id) && !self.tree.is_hidden_by_removal(id) {
             self.disk.health().require_working()?;
-            self.verify_checksum_before_use(id)?;
+            if from == ReadFrom::PageCache {
+                self.verify_checksum_before_use(id)?;
+            } else {
+                // This open writes the value back first, so that a failed writeback is a miss and not an error of the read.
+                let Some(opened) = self.open_unverified_and_locked(id, from)? else { return Ok(None) };
+                drop(opened);
+                self.verify_checksum_on_disk(id)?;
+            }
         }
         self.open_unverified_and_locked(id, from)
     }

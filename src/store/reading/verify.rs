@@ -6,7 +6,9 @@ use std::sync::Arc;
 use super::ValueReader;
 use crate::config::Checksum;
 use crate::error::Result;
-use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StreamingChecksum, read_sum};
+use crate::store::disk::checksum::{
+    ChecksumComputedWithoutLock, StreamingChecksum, read_sum, read_sum_from_disk,
+};
 use crate::store::index::NodeId;
 use crate::store::record_file::RecordLookup;
 
@@ -67,6 +69,15 @@ impl ValueReader {
     /// Verifies a record's checksum before an open, if [`Self::verifies_at_open`] says so. A record that fails is
     /// quarantined, and reading its key is then a miss.
     pub(in crate::store) fn verify_checksum_before_use(&self, id: NodeId) -> Result<()> {
+        self.verify_checksum_with(id, |file| Ok(read_sum(file)?.0))
+    }
+
+    /// The same for a reader with O_DIRECT, whom a sound copy in the page cache does not help.
+    pub(super) fn verify_checksum_on_disk(&self, id: NodeId) -> Result<()> {
+        self.verify_checksum_with(id, read_sum_from_disk)
+    }
+
+    fn verify_checksum_with(&self, id: NodeId, sum_of: fn(&File) -> Result<u64>) -> Result<()> {
         for attempt in 0..=MAX_UNLOCKED_VERIFY_ATTEMPTS {
             if !self.verifies_at_open(id) {
                 return Ok(());
@@ -83,7 +94,7 @@ impl ValueReader {
             // Release the key's lock during the read. The last attempt keeps it, so that no edit can disturb the read.
             let lock = (attempt == MAX_UNLOCKED_VERIFY_ATTEMPTS).then_some(lock);
             let is_sound = match record.checksum {
-                Some(expected) => read_sum(&file)?.0 == expected,
+                Some(expected) => sum_of(&file)? == expected,
                 None => true,
             };
             if is_sound {
