@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import json
 import os
+import shutil
 import signal
 import time
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from engineslib.outage import boot, outage
 from engineslib.process import free_port, until
 from engineslib.router import Router
 from engineslib.router_checks import indexer, routing
-from engineslib.servers import Answer, Lmcache, Paused, Vllm
+from engineslib.servers import Answer, Lmcache, Paused, Server, Vllm
 from engineslib.session import BLOCK_TOKENS, TAIL_TOKENS, Session, assert_whole
 from engineslib.setups import ADAPTERS_PAGE, CLIENTS_PAGE
 
@@ -25,6 +26,10 @@ EVICT_PROMPTS = 64
 # The adapters cut the manual's hour down to this.
 RETAIN_SECONDS = int(os.environ.get("FENCEFS_TEST_RETAIN_SECONDS", "120"))
 OTHER_WEIGHTS = "A start with other weights"
+# The marker of the manual's command that derives REVISION from a local model.
+SET_REVISION = "REVISION=$("
+# `Session.new_prompt` never draws this token.
+RETRAINED_TOKEN = 7
 
 
 def damage(session: Session) -> str:
@@ -273,6 +278,35 @@ def weights(session: Session) -> str:
     return f"{len(steps)} steps; right answers from memory, from the disk, and after a restart"
 
 
+def one_row(session: Session) -> str:
+    """One token is trained again: one row of one tensor changes at the same path. The same recipe then gives the right answer."""
+    model = os.path.join(session.plan.scratch, changes.MODEL)
+    shutil.copytree(session.model, model, dirs_exist_ok=True)
+    set_revision = manual.command(CLIENTS_PAGE, SET_REVISION).replace("MODEL", model)
+
+    def start() -> Server:
+        session.stop()
+        return session.start(model=model, revision=session.shell(f'{set_revision}; printf %s "$REVISION"'))
+
+    # The token is only in the stored blocks, so the old blocks would give exactly the old answer.
+    blocks = tuple(token if place % 8 else RETRAINED_TOKEN for place, token in enumerate(session.new_prompt(BLOCK_TOKENS)))
+    prompt = blocks + session.new_prompt(TAIL_TOKENS)
+    start()
+    session.store(prompt)
+    start()
+    old = session.ask(prompt)
+    assert_whole(old)
+    models.negate(model, "model.embed_tokens.weight", slice(RETRAINED_TOKEN, RETRAINED_TOKEN + 1))
+    answer = start().ask(prompt)
+    # The example connector ignores salts.
+    session.reset()
+    right = session.compute(prompt)
+    session.stop()
+    assert not right.agrees_with(old), "the row does not change the answer"
+    assert answer.agrees_with(right), f"wrong answer, with {answer.cached_tokens} tokens loaded: {answer}, but without a cache {right}"
+    return f"{old.cached_tokens} tokens from the disk with the old row, and {answer.cached_tokens} and the right answer with the new one"
+
+
 def names(session: Session) -> str:
     """Each change in the manual's table "Names" has the effect that its cell promises."""
     promised, cells = changes.promised(session.setup.server.COLUMN), changes.observe(session)
@@ -441,5 +475,5 @@ def no_drive(session: Session) -> str:
 CHECKS: dict[str, Callable[[Session], str]] = {
     check.__name__.replace("_", "-"): check
     for check in (damage, evict, remove, kill, freeze, events, indexer, routing, share, system_prompt, restart, retain, chat, weights,
-                  names, lora, dtype, layout, pixels, read_once, hosts, drive, no_drive, boot, outage)
+                  one_row, names, lora, dtype, layout, pixels, read_once, hosts, drive, no_drive, boot, outage)
 }

@@ -20,9 +20,9 @@ from clientslib.install import CLIENT, ENVIRONMENT, Environment, Unavailable
 from clientslib.mount import build, target_directory
 
 from engineslib import changes, install, manual
-from engineslib.checks import CHECKS, OTHER_WEIGHTS
+from engineslib.checks import CHECKS, OTHER_WEIGHTS, SET_REVISION
 from engineslib.plan import Plan
-from engineslib.setups import ADAPTERS_PAGE, CLIENTS_PAGE, README, SETUPS
+from engineslib.setups import ADAPTERS_PAGE, CLIENTS_PAGE, SETUPS
 
 SCRIPTS = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 # When the first process of these namespaces ends, no server, mount or file in /dev/shm is left. The network has only loopback.
@@ -65,12 +65,13 @@ def arguments() -> argparse.Namespace:
 
 def read_manual() -> None:
     """Fails at once, before anything is installed, if the manual has lost a command or a table that a setup needs."""
-    for setup in (README, *SETUPS.values()):
+    for setup in SETUPS.values():
         manual.Command.parse(manual.command(setup.page, setup.marker))
         manual.commands(CLIENTS_PAGE, setup.server.NEW_WEIGHTS)
         changes.promised(setup.server.COLUMN)
         manual.retention_hint(ADAPTERS_PAGE, setup.server.COLUMN)
     manual.commands(CLIENTS_PAGE, OTHER_WEIGHTS)
+    manual.command(CLIENTS_PAGE, SET_REVISION)
 
 
 def print_list(chosen: dict[str, list[str]]) -> None:

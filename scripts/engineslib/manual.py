@@ -10,7 +10,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 MOUNTPOINT = "/mnt/cache"
-# The value of the shell variable REVISION in the commands.
+# The value of the shell variable REVISION in the commands, unless a check sets another.
 REVISION = "first"
 
 
@@ -86,8 +86,8 @@ class Command:
     words: list[Any]
 
     @classmethod
-    def parse(cls, text: str) -> "Command":
-        words = [word.replace("${REVISION:?}", REVISION) for word in shlex.split(text, comments=True) if word != "..."]
+    def parse(cls, text: str, revision: str = REVISION) -> "Command":
+        words = [word.replace("${REVISION:?}", revision) for word in shlex.split(text, comments=True) if word != "..."]
         variables = {}
         while match := re.fullmatch(r"([A-Z_]+)=(.*)", words[0]):
             variables[match[1]] = match[2]

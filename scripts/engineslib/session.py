@@ -51,12 +51,13 @@ class Session:
             self.shell(manual.command(self.setup.page, self.setup.preparation))
         return first
 
-    def shell(self, command: str, variables: Mapping[str, str] | None = None) -> None:
-        """Runs a command of the manual."""
+    def shell(self, command: str, variables: Mapping[str, str] | None = None) -> str:
+        """Runs a command of the manual, and returns its output."""
         script = 'fencefs() { "$0" "$@"; }; ' + command.replace(manual.MOUNTPOINT, self.mount.mountpoint)
         done = subprocess.run(["bash", "-c", script, self.plan.binary], env={**os.environ, "no_proxy": "*", **(variables or {})},
                               capture_output=True, text=True, timeout=300, check=False)
         assert done.returncode == 0, f"{command}: {done.stdout} {done.stderr}"
+        return done.stdout
 
     def start(self, drives: Sequence[Tenant] = (), model: str | None = None, **options: Any) -> Server:
         """Starts one more server, and waits for it. `options` are those of `launch`."""
@@ -66,9 +67,9 @@ class Session:
         return server
 
     def launch(self, drives: Sequence[Tenant], model: str | None = None, adapter: Mapping[str, object] | None = None,
-               **options: Any) -> Server:
+               revision: str = manual.REVISION, **options: Any) -> Server:
         """`adapter` has options of the adapter, and `options` are those of `Options`."""
-        command = manual.Command.parse(self.command.replace(manual.MOUNTPOINT, self.mount.mountpoint))
+        command = manual.Command.parse(self.command.replace(manual.MOUNTPOINT, self.mount.mountpoint), revision)
         for member, values in self.setup.json.items():
             command.update_json(member, values)
         if drives:

@@ -9,7 +9,7 @@ from engineslib.servers import Lmcache, Server, Sglang, Vllm
 CLIENTS_PAGE, ADAPTERS_PAGE = "docs/clients.md", "docs/adapters.md"
 # For another model or several ranks, where only the files differ.
 LAYOUT_CHECKS = ("damage", "evict", "restart")
-BACKEND_CHECKS = (*LAYOUT_CHECKS, "remove", "kill", "freeze", "share", "weights", "no-drive")
+BACKEND_CHECKS = (*LAYOUT_CHECKS, "remove", "kill", "freeze", "share", "weights", "one-row", "no-drive")
 ADAPTER_CHECKS = (*BACKEND_CHECKS, "events", "system-prompt", "retain", "names", "dtype", "layout", "drive")
 
 
@@ -35,15 +35,16 @@ class Setup:
 
 
 NATIVE_PLUGIN = {"class_name": {"type": "native_plugin", "module_path": "fencefs.lmcache", "class_name": "FencefsConnector"}}
-README = Setup(Vllm, "README.md", "vllm serve", ())
+README = Setup(Vllm, "README.md", "vllm serve", ("one-row",))
 SETUPS = {
+    "vllm-readme": README,
     "vllm-fs": Setup(Vllm, CLIENTS_PAGE, '"type": "fs"', (*BACKEND_CHECKS, "boot", "outage")),
     "vllm-fencefs": Setup(Vllm, ADAPTERS_PAGE, "FencefsTier", (*ADAPTER_CHECKS, "indexer", "routing", "chat"),
                           json=manual.router_settings(ADAPTERS_PAGE, Vllm.COLUMN)),
-    "vllm-example": Setup(Vllm, CLIENTS_PAGE, "ExampleConnector", ("restart",)),
+    "vllm-example": Setup(Vllm, CLIENTS_PAGE, "ExampleConnector", ("restart", "one-row")),
     "lmcache-fs-native": Setup(Lmcache, CLIENTS_PAGE, "fs_native", BACKEND_CHECKS, "-v 1 /mnt/cache/lmcache"),
     "lmcache-fencefs": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ADAPTER_CHECKS),
-    "lmcache-fencefs-native": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ("restart",), json=NATIVE_PLUGIN),
+    "lmcache-fencefs-native": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ("restart", "one-row"), json=NATIVE_PLUGIN),
     "sglang-fast-file": Setup(Sglang, CLIENTS_PAGE, "backend fast_file", (*BACKEND_CHECKS, "boot"), "setfattr"),
     "sglang-file": Setup(Sglang, CLIENTS_PAGE, "backend file", BACKEND_CHECKS, "setfattr"),
     "sglang-nixl": Setup(Sglang, CLIENTS_PAGE, "backend nixl", BACKEND_CHECKS, "setfattr"),
