@@ -4,6 +4,7 @@ uv does not notice an evicted file of an unpacked package, and installs the brok
 builds warn that they copy files. A `node_modules` directory works on a mount.
 """
 
+import itertools
 import multiprocessing
 import os
 import shutil
@@ -21,6 +22,8 @@ class Uv(Programs):
     UV = """export UV_CACHE_DIR=$M/uv UV_OFFLINE=1 UV_PYTHON_DOWNLOADS=never; uv() { $PYTHON -m uv -q "$@"; }
             install() { uv venv -p $PYTHON $1; uv pip install -p $1 $L/demo/dist/*.whl; $1/bin/python -c 'import demo; demo.hello()'; }
          """
+    IS_KEPT = True
+    USE = UV + "install $L/env$$"
 
     def cached(self) -> None:
         """four installs at once share the cache, with their environments in the mount"""
@@ -39,11 +42,13 @@ class Uv(Programs):
         self.sh(self.UV + "uv cache clean; install $L/mended")
         return "the install is broken until `uv cache clean`" if said else "it is unpacked again"
 
-    ALL = (cached, restarted, eviction)
+    ALL = (cached, restarted, eviction, Programs.second_start)
 
 
 class Cargo(Programs):
     CARGO = "export CARGO_INCREMENTAL=1 CARGO_TARGET_DIR=$M/target; cd $M\n"
+    IS_KEPT = True
+    USE = CARGO + "[ -d $L/hello ] || cargo new -q --vcs none $L/hello; cd $L/hello; cargo run -q --offline | grep Hello"
 
     def incremental(self) -> None:
         """three incremental builds, each of which finalizes its session directory"""
@@ -58,7 +63,7 @@ class Cargo(Programs):
         self.mount.restart()
         self.sh(self.CARGO + "cd demo; cargo build -v --offline 2>&1 | grep 'Fresh demo'; cargo clean -q; [ ! -e $M/target ]")
 
-    ALL = (incremental, restarted)
+    ALL = (incremental, restarted, Programs.second_start)
 
 
 KERNELS = 20
@@ -92,10 +97,15 @@ def compile_kernels(cache: Path, rank: bytes, barrier: Barrier) -> None:
 class CompileCache(Programs):
     """The file operations of a cache like torch.compile's, without a compiler."""
 
+    # It takes a kernel's directory for whole, so it needs a tenant that never evicts.
+    IS_KEPT = True
+    # A process tells its own files from those of earlier runs by this number.
+    RANKS = itertools.count()
+
     def race(self) -> str:
         """eight processes rename their directories to one name"""
         barrier = multiprocessing.Barrier(8)
-        ranks = [multiprocessing.Process(target=compile_kernels, args=(Path(self.m), bytes([n]), barrier)) for n in range(8)]
+        ranks = [multiprocessing.Process(target=compile_kernels, args=(Path(self.m), bytes([next(self.RANKS)]), barrier)) for _ in range(8)]
         for rank in ranks:
             rank.start()
         for rank in ranks:
@@ -104,13 +114,16 @@ class CompileCache(Programs):
         assert len(os.listdir(self.m)) == KERNELS, os.listdir(self.m)
         return f"{KERNELS} times: one wins, all read its files"
 
+    def use(self) -> None:
+        self.race()
+
     def killed(self) -> None:
         """the same directories after the daemon is killed"""
         before = {kernel: compiler_of(kernel) for kernel in Path(self.m).iterdir()}
         self.mount.kill_daemon()
         assert {kernel: compiler_of(kernel) for kernel in Path(self.m).iterdir()} == before
 
-    ALL = (race, killed)
+    ALL = (race, killed, Programs.second_start)
 
 
 class TemporaryFiles(Programs):
@@ -120,6 +133,9 @@ class TemporaryFiles(Programs):
             source.write(b'int puts(const char *); int main(void) { puts("built"); }')
             source.flush()
             assert self.sh(f"TMPDIR=$M gcc {source.name} -o $M/program; $M/program") == "built"
+
+    def use(self) -> None:
+        self.argument()
 
     def piped(self) -> str:
         """a program that gets the name through a pipe reads it"""
@@ -140,4 +156,4 @@ class TemporaryFiles(Programs):
             directory.cleanup()
         assert not os.path.exists(directory.name)
 
-    ALL = (argument, piped, directory)
+    ALL = (argument, piped, directory, Programs.second_start)

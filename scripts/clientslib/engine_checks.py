@@ -4,6 +4,7 @@ import os
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from clientslib.install import HERE
@@ -11,6 +12,7 @@ from clientslib.mount import Place
 from clientslib.worker import Worker
 
 MODEL = "org/model-8b"
+TENANT = "cache"
 # Of 256 KiB each, three times what the mount may hold.
 MANY = 192
 QUOTA = "16MiB"
@@ -32,14 +34,14 @@ class Driver(Worker):
 
 
 class EngineChecks:
-    """`remembers`: whether another process finds what one has written."""
+    """`remembers`: whether another process finds what one has written. `below`: the client's directory within its tenant."""
 
-    def __init__(self, python: str, mount: Place, name: str, environment: Mapping[str, str] | None = None, remembers: bool = True) -> None:
+    def __init__(self, python: str, mount: Place, name: str, environment: Mapping[str, str] | None = None, remembers: bool = True,
+                 below: str = "") -> None:
         self.mount, self.remembers = mount, remembers
-        # A tenant's own directory: one below it would go with a removal, and most engines make theirs only at their start.
-        self.start: Callable[[str, str], Driver] = lambda place, model: Driver(
-            python, name, os.path.join(mount.mountpoint, place), os.path.join(mount.base, f"{name}.log"), model, environment or {})
-        self.drivers = [self.start("cache", MODEL) for _ in range(3)]
+        self.start: Callable[[str, str], Driver] = lambda tenant, model: Driver(
+            python, name, str(Path(mount.mountpoint, tenant, below)), os.path.join(mount.base, f"{name}.log"), model, environment or {})
+        self.drivers = [self.start(TENANT, MODEL) for _ in range(3)]
         for driver in self.drivers:
             assert driver.finish() == "ready"
         self.first = self.drivers[0]
@@ -129,7 +131,7 @@ class EngineChecks:
         while until is None or time.monotonic() < until:
             self.first.begin(put=f"removal-{n}", version=1)
             if n == 10:
-                remover = self.mount.remove_all("cache")
+                remover = self.mount.remove_all(TENANT)
             answers.append(self.first.finish())
             if remover and removed is None and remover.poll() is not None:
                 removed, until = remover.returncode, time.monotonic() + 0.5
@@ -143,22 +145,22 @@ class EngineChecks:
         failed = sum(answer is not True for answer in answers)
         return f"{failed} of {len(answers)} writes failed, and it goes on"
 
-    def start_another(self, key: str) -> None:
-        driver = self.start("cache", MODEL)
-        try:
-            assert driver.finish() == "ready"
-            after = driver.put(key), driver.get(key)
-            assert after == (True, 1), f"it stores nothing: {after}"
-        finally:
-            driver.stop()
-
-    def second_start(self) -> str:
+    def second_start(self) -> None:
         """another process starts after an eviction, and after a removal"""
-        self.mount.evict_all()
-        self.start_another("started-after-eviction")
-        assert self.mount.remove_all("cache").wait(120) == 0, "the removal has failed"
-        self.start_another("started-after-removal")
-        return ""
+        lost = "before-the-losses"
+        self.goes_on(lost)
+        for loss in self.mount.losses(TENANT):
+            second = self.start(TENANT, MODEL)
+            try:
+                assert second.finish() == "ready"
+                found = self.first.get(lost), second.get(lost)
+                assert found == (None, None), f"a value is no miss after the {loss}: {found}"
+                lost = f"first-after-{loss}"
+                self.goes_on(lost)
+                stored = second.put(f"second-after-{loss}"), second.get(f"second-after-{loss}")
+                assert stored == (True, 1), f"it stores nothing after the {loss}: {stored}"
+            finally:
+                second.stop()
 
     def long_names(self) -> str:
         """a model's name of 300 bytes"""
@@ -171,4 +173,4 @@ class EngineChecks:
         longest = max((len(name) for _, dirs, files in os.walk(os.path.join(self.mount.mountpoint, "long")) for name in dirs + files))
         return f"a name of {longest} bytes"
 
-    ALL: tuple[Callable[[Any], str], ...] = (whole, missing, writers, eviction, restart, crash, removal, second_start, long_names)
+    ALL: tuple[Callable[[Any], str | None], ...] = (whole, missing, writers, eviction, restart, crash, removal, second_start, long_names)

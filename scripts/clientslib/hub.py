@@ -109,12 +109,11 @@ print(place)
         assert not Hub.downloads
         return ""
 
-    def eviction(self) -> str:
-        """blobs that fencefs evicts are downloaded again"""
-        self.mount.evict_all()
-        Hub.downloads.clear()
-        self.finish(self.begin())
-        assert Hub.downloads, "nothing was evicted"
-        return f"{len(Hub.downloads)} of {len(FILES)}"
+    def second_start(self) -> None:
+        """all blobs are downloaded again after an eviction, and after a removal"""
+        for loss in self.mount.losses("default"):
+            Hub.downloads.clear()
+            self.finish(self.begin())
+            assert sorted(Hub.downloads) == sorted(FILES), f"{len(Hub.downloads)} downloads after the {loss}"
 
-    ALL = (download, offline, eviction)
+    ALL = (download, offline, second_start)

@@ -114,6 +114,22 @@ class MooncakeChecks:
         self.offload(values("beside", 8))
         return self.read_back()
 
+    def second_start(self) -> None:
+        """a client starts after an eviction and has all its keys, and after a removal and has none"""
+        self.mount.needs_mount()
+        self.stop_clients()
+        self.mount.evict_all()
+        self.start_clients()
+        self.read_back()
+        self.stop_clients()
+        for tenant in BACKENDS:
+            assert self.mount.remove_all(tenant).wait(120) == 0, "the removal has failed"
+        self.start_clients()
+        removed, self.stored = self.stored, {}
+        self.offload(values("cleared", 8))
+        self.read_back()
+        assert not any(cluster.call("get", removed) for cluster in self.clusters), "a value has outlasted the removal"
+
     def eviction(self) -> str:
         """Mooncake evicts, and one batch get returns all that its master lists"""
         self.mount.needs_mount()
@@ -142,4 +158,4 @@ class MooncakeChecks:
         self.start_clients()
         return self.read_back()
 
-    ALL = (client_restart, mount_restart, client_killed, daemon_killed, neighbour, eviction, full)
+    ALL = (client_restart, mount_restart, client_killed, daemon_killed, neighbour, second_start, eviction, full)

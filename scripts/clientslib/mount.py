@@ -7,6 +7,7 @@ import signal
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterator
 from types import TracebackType
 from typing import Any, Self
 
@@ -61,11 +62,15 @@ class Place:
         """Begins to remove everything of a tenant."""
         raise OnlyOnMount
 
+    def losses(self, tenant: str) -> Iterator[str]:
+        """Evicts all that may be evicted, and then clears the tenant. Yields the name of each event after it."""
+        self.evict_all()
+        yield "eviction"
+        assert self.remove_all(tenant).wait(120) == 0, "the removal has failed"
+        yield "removal"
+
     def keep_directories(self, tenant: str) -> None:
         """Makes removals leave the tenant's directories in place."""
-
-    def pin(self, path: str) -> None:
-        """Keeps a file from being evicted."""
 
     def status(self) -> dict[str, Any]:
         raise OnlyOnMount
@@ -138,9 +143,6 @@ class Mount(Place):
 
     def keep_directories(self, tenant: str) -> None:
         os.setxattr(os.path.join(self.mountpoint, tenant), "user.fencefs.keep_directories", b"1")
-
-    def pin(self, path: str) -> None:
-        self.fencefs("pin", path)
 
     def status(self) -> dict[str, Any]:
         with open(os.path.join(self.mountpoint, ".fencefs", "status"), encoding="utf-8") as status:

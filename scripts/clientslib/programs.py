@@ -10,7 +10,6 @@
 import filecmp
 import os
 import re
-import shutil
 import sqlite3
 import subprocess
 import sys
@@ -19,6 +18,8 @@ from clientslib.install import HERE
 from clientslib.mount import Place
 
 SOURCE = "/usr/include/linux"
+# The tenant of the check `second_start`.
+SECOND = "second"
 # Unlike `[ -z "$(COMMAND)" ]`, this function also fails if the command fails.
 PRELUDE = 'prints_nothing() { printed=$("$@"); [ -z "$printed" ]; }\n'
 
@@ -34,6 +35,11 @@ def sh(script: str, **places: str) -> str:
 class Programs:
     """Checks of one program; `m` is a directory of the mount, `local` one beside it."""
 
+    # Whether the program's recipe has a tenant that never evicts.
+    IS_KEPT = False
+    # A script that runs the program once in `$M`, whatever an earlier run has left there, and checks the result.
+    USE: str
+
     def __init__(self, mount: Place, python: str = sys.executable) -> None:
         self.mount, self.local, self.python = mount, mount.local, python
         self.m = mount.path("work")
@@ -45,9 +51,25 @@ class Programs:
     def sh(self, script: str) -> str:
         return sh(script, M=self.m, L=self.local, SOURCE=SOURCE, PYTHON=self.python)
 
+    def use(self) -> None:
+        self.sh(self.USE)
+
+    def second_start(self) -> None:
+        """it starts again after an eviction, and after a removal"""
+        self.mount.needs_mount()
+        self.m = self.mount.unevicted_tenant(SECOND, "512MiB") if self.IS_KEPT else os.path.join(self.mount.mountpoint, SECOND)
+        os.makedirs(self.m, exist_ok=True)
+        self.use()
+        for loss in self.mount.losses(SECOND):
+            has_files = bool(self.sh("find $M -type f -print -quit"))
+            assert has_files == (self.IS_KEPT and loss == "eviction"), f"the {loss} has left {'some' if has_files else 'no'} files"
+            self.use()
+
 
 class Git(Programs):
     GIT = "git() { command git -c init.defaultBranch=main -c user.name=t -c user.email=t@example.org -c safe.directory='*' \"$@\"; }\n"
+    IS_KEPT = True
+    USE = GIT + "cd $M; [ -d .git ] || git clone -q $L/origin .; date +%N >> dates; git add -A; git commit -qm date; git fsck --full"
 
     def clone(self) -> str:
         """a clone into the mount, and one of that beside it"""
@@ -78,10 +100,13 @@ class Git(Programs):
         self.sh(self.GIT + """cd $M/clone; diff -r $SOURCE/netfilter $M/elsewhere/netfilter; prints_nothing git status --porcelain
                               git worktree remove $M/elsewhere; [ ! -e $M/elsewhere ]; git fsck --full""")
 
-    ALL = (clone, collect, concurrent, moves)
+    ALL = (clone, collect, concurrent, moves, Programs.second_start)
 
 
 class Rsync(Programs):
+    IS_KEPT = True
+    USE = "rsync -a $SOURCE/ $M/s/; diff -r $SOURCE $M/s"
+
     def both_ways(self) -> str:
         """-a into the mount and back"""
         return self.sh("""cp -a $SOURCE $L/s; ln -s fs.h $L/s/link; chmod 600 $L/s/fs.h; touch -d 2001-02-03 $L/s/fs.h
@@ -99,10 +124,13 @@ class Rsync(Programs):
         self.sh("""echo x > $M/x; python3 -c 'import os; os.setxattr(os.environ["M"] + "/x", "user.note", b"kept")'
                    rsync -aX $M/x $L/x; python3 -c 'import os; assert os.listxattr(os.environ["L"] + "/x") == ["user.note"]'""")
 
-    ALL = (both_ways, changes, attributes)
+    ALL = (both_ways, changes, attributes, Programs.second_start)
 
 
 class Tar(Programs):
+    IS_KEPT = True
+    USE = "tar xf $L/out.tar -C $M; diff -r $SOURCE $M/tree"
+
     def archives(self) -> None:
         """an archive of the mount, and in it"""
         self.sh("""cp -a $SOURCE $M/tree; tar cf $L/out.tar -C $M tree; tar xf $L/out.tar -C $L; diff -r $SOURCE $L/tree
@@ -121,12 +149,16 @@ class Tar(Programs):
                           rm -r $L/tree; for n in 0 1 2; do tar xf $L/$n.tar --listed-incremental=/dev/null -C $L; done
                           diff -r $M/tree $L/tree""") + " files are taken again, and it restores the same tree"
 
-    ALL = (archives, increments, restarted)
+    ALL = (archives, increments, restarted, Programs.second_start)
 
 
 class Sqlite(Programs):
     """The library that Python has. What mount-tests/files/cases/tools.rs checks of it (eviction, restarts) is not checked again."""
 
+    IS_KEPT = True
+    USE = """$PYTHON -c 'import sqlite3, sys; c = sqlite3.connect(sys.argv[1])
+c.executescript("pragma journal_mode=wal; create table if not exists t(k); insert into t values(1)")
+assert c.execute("pragma integrity_check").fetchone() == ("ok",)' $M/db"""
     WRITER = """
 import os, signal, sqlite3, sys
 c = sqlite3.connect(sys.argv[1], timeout=60); c.execute("pragma journal_mode=" + sys.argv[2]); c.execute("pragma cache_size=10")
@@ -163,11 +195,13 @@ if sys.argv[4] == "killed":
         """write-ahead log"""
         return self.journal("wal")
 
-    ALL = (rollback, wal)
+    ALL = (rollback, wal, Programs.second_start)
 
 
 class Ccache(Programs):
     CACHE = "export CCACHE_DIR=$M/ccache CCACHE_NOHASHDIR=1\n"
+    USE = CACHE + """cd $L/c; rm -f *.o; ccache -z > /dev/null; for i in $(seq 20) 1; do ccache gcc -c $i.c; done; md5sum -c --quiet $L/sums
+                     [ $(ccache --print-stats | grep -cxP 'cache_miss\\t20|direct_cache_hit\\t1|internal_error\\t0') = 3 ]"""
 
     def sources(self, count: int) -> str:
         return f"""mkdir -p $L/c; for i in $(seq {count}); do [ -e $L/c/$i.c ] || (echo "int data$i[] = {{"; seq -s, 20000; echo "}};") > $L/c/$i.c; done
@@ -183,22 +217,15 @@ class Ccache(Programs):
         assert int(stats["direct_cache_hit"]) == 20, said
         return "20 of 20"
 
-    def eviction(self) -> str:
-        """what fencefs evicts is compiled again"""
-        self.mount.evict_all()
-        said = self.sh(self.CACHE + self.sources(20) + """rm -f *.o; ccache -z > /dev/null; for i in $(seq 20); do ccache gcc -c $i.c; done
-                       md5sum -c --quiet $L/sums; ccache --print-stats""")
-        stats = dict(line.split("\t") for line in said.splitlines() if "\t" in line)
-        assert int(stats["cache_miss"]) > 0 and int(stats.get("internal_error", 0)) == 0, said
-        return f"{stats['cache_miss']} misses, no error"
-
-    ALL = (hits, eviction)
+    ALL = (hits, Programs.second_start)
 
 
 class Restic(Programs):
     """A repository in the mount."""
 
     REPOSITORY = "export RESTIC_PASSWORD=x RESTIC_REPOSITORY=$M/restic RESTIC_CACHE_DIR=$M/cache\n"
+    IS_KEPT = True
+    USE = REPOSITORY + "[ -e $M/restic/config ] || restic init -q; restic backup -q $SOURCE; restic check -q --read-data"
 
     def backup(self) -> str:
         """backup, restart, check, restore"""
@@ -212,13 +239,15 @@ class Restic(Programs):
         """a second backup, forget the first, prune, check"""
         self.sh(self.REPOSITORY + "restic backup -q /etc/apt; restic forget -q --keep-last 1 --group-by '' --prune; restic check -q")
 
-    ALL = (backup, forget)
+    ALL = (backup, forget, Programs.second_start)
 
 
 class Borg(Programs):
     """Its lock is a directory that is renamed with a file in it, and it links its configuration before it rewrites it."""
 
     BORG = "export BORG_BASE_DIR=$L BORG_PASSPHRASE=x BORG_REPO=$M/borg; cd $L\n"
+    IS_KEPT = True
+    USE = BORG + "[ -e $M/borg/config ] || borg init -e repokey; borg create ::$$ $SOURCE; borg check --verify-data"
 
     def repository(self) -> str:
         """an encrypted repository: create, restart, check, extract"""
@@ -227,11 +256,13 @@ class Borg(Programs):
         self.sh(self.BORG + "borg check --verify-data; borg extract ::first; diff -r $SOURCE $L$SOURCE")
         return "the same tree"
 
-    ALL = (repository,)
+    ALL = (repository, Programs.second_start)
 
 
 class RocksDb(Programs):
     ROWS = """rows() { seq -f "key%05g ==> $1" 5000; }; has() { ldb --db=$1 dump | grep '==>' | cmp - <(rows $2); }\n"""
+    IS_KEPT = True
+    USE = ROWS + "rows $$ | ldb --db=$M/db load --create_if_missing --compact; has $M/db $$"
 
     def checkpoint(self) -> str:
         """a checkpoint keeps its rows while the database is rewritten"""
@@ -245,16 +276,18 @@ class RocksDb(Programs):
         self.mount.kill_daemon()
         self.sh(self.ROWS + "has $M/checkpoint old; has $M/db new; ldb --db=$M/db checkconsistency")
 
-    ALL = (checkpoint, killed)
+    ALL = (checkpoint, killed, Programs.second_start)
 
 
 class Fontconfig(Programs):
+    USE = """mkdir -p $L/fonts; echo "<fontconfig><dir>$L/fonts</dir><cachedir>$M</cachedir></fontconfig>" > $L/conf
+             FONTCONFIG_FILE=$L/conf fc-cache; [ -s $M/*.cache-* ]"""
+
     def cache(self) -> None:
         """fc-cache, which locks by link(2), writes its cache"""
-        self.sh("""mkdir $L/fonts; echo "<fontconfig><dir>$L/fonts</dir><cachedir>$M</cachedir></fontconfig>" > $L/conf
-                   FONTCONFIG_FILE=$L/conf fc-cache; [ -s $M/*.cache-* ]""")
+        self.use()
 
-    ALL = (cache,)
+    ALL = (cache, Programs.second_start)
 
 
 class NixlCleaner(Programs):
@@ -265,6 +298,9 @@ class NixlCleaner(Programs):
         return int(self.sh(f"""for i in $(seq 64); do head -c 256K /dev/zero > $M/$$.$i; done
                                $PYTHON -B "{HERE}/nixl_cleaner.py" $M/nixl '{config}'"""))
 
+    def use(self) -> None:
+        self.disabled()
+
     def default(self) -> None:
         """by default it deletes all of its 100 pages"""
         assert self.survivors("{}") == 0
@@ -273,11 +309,12 @@ class NixlCleaner(Programs):
         """with l3_cleaner_enabled false all stay"""
         assert self.survivors('{"l3_cleaner_enabled": false}') == 100
 
-    ALL = (default, disabled)
+    ALL = (default, disabled, Programs.second_start)
 
 
 class Pip(Programs):
     PIP = f"pip() {{ {sys.executable} -m pip --disable-pip-version-check --cache-dir $M/pip \"$@\"; }}\n"
+    USE = PIP + "rm -r $L/two; pip download -q --no-deps -d $L/two sortedcontainers==2.4.0 pyyaml==6.0.3; diff -r $L/one $L/two"
 
     def cached(self) -> str:
         """a second download over a restart, from the cache as far as the index allows one"""
@@ -288,26 +325,23 @@ class Pip(Programs):
         assert len(same[0]) == 2, same
         return f"{len(re.findall('Using cached', said))} of 2 from the cache"
 
-    def eviction(self) -> None:
-        """what fencefs evicts is downloaded again"""
-        self.mount.evict_all()
-        shutil.rmtree(f"{self.local}/two")
-        self.sh(self.PIP + "pip download -q --no-deps -d $L/two sortedcontainers==2.4.0 pyyaml==6.0.3; diff -r $L/one $L/two")
-
-    ALL = (cached, eviction)
+    ALL = (cached, Programs.second_start)
 
 
 class Npm(Programs):
+    USE = """cd $L/b; npm ci --prefer-offline --cache $M/npm --no-audit --no-fund --silent
+             diff -r $L/a/node_modules $L/b/node_modules; npm cache verify --cache $M/npm"""
+
     def cached(self) -> None:
         """a second install over a restart, from the cache as far as the registry allows one"""
         self.sh("mkdir $L/a; cd $L/a; npm install --cache $M/npm --no-audit --no-fund --silent semver@7.7.2 ms@2.1.3")
         self.mount.restart()
-        self.sh("""mkdir $L/b; cp $L/a/package*.json $L/b; cd $L/b; npm ci --prefer-offline --cache $M/npm --no-audit --no-fund --silent
-                   diff -r $L/a/node_modules $L/b/node_modules; npm cache verify --cache $M/npm""")
+        self.sh("mkdir $L/b; cp $L/a/package*.json $L/b")
+        self.use()
 
     def modules(self) -> None:
         """node_modules in the mount"""
         self.sh("""mkdir $M/c; cp $L/a/package*.json $M/c; cd $M/c; npm ci --prefer-offline --cache $M/npm --no-audit --no-fund --silent
                    diff -r $L/a/node_modules $M/c/node_modules; node -e 'require("semver").valid("1.2.3") || process.exit(1)'""")
 
-    ALL = (cached, modules)
+    ALL = (cached, modules, Programs.second_start)

@@ -9,11 +9,12 @@ import stat
 import time
 from collections.abc import Mapping
 
-from clientslib.engine_checks import Driver, EngineChecks
+from clientslib.engine_checks import TENANT, Driver, EngineChecks
 from clientslib.mount import Place
-from clientslib.tiers import files_per_block
+from clientslib.tiers import files_per_block, needs_client
 
-TENANT = "cache"
+# The recipes for the engines' own backends have such a directory in their tenant.
+REVISION = "revision"
 VALUE_BYTES = 256 << 10
 # How far the mount's counts may be from the client's.
 TOLERANCE = 0.02
@@ -58,7 +59,7 @@ class TierChecks(EngineChecks):
 
     def __init__(self, python: str, mount: Place, name: str, environment: Mapping[str, str] | None = None,
                  keep_directories: bool = False) -> None:
-        super().__init__(python, mount, name, environment)
+        super().__init__(python, mount, name, environment, below="" if needs_client(name) else REVISION)
         self.files = files_per_block(name)
         self.directory = os.path.join(mount.mountpoint, TENANT)
         self.file_bytes = VALUE_BYTES // self.files
@@ -112,4 +113,4 @@ class TierChecks(EngineChecks):
         return "it leaves a temporary file" if temporary else "it leaves nothing"
 
     # The killed writer is not replaced, so its check comes last.
-    ALL = (EngineChecks.restart, EngineChecks.long_names, hit_counts, killed_writer)
+    ALL = (EngineChecks.restart, EngineChecks.second_start, EngineChecks.long_names, hit_counts, killed_writer)

@@ -4,7 +4,6 @@ It opens KEY.tmp once for each layer of a block, and renames it after the last o
 """
 
 import os
-import time
 from collections.abc import Callable, Iterable
 
 from clientslib.install import HERE
@@ -15,9 +14,6 @@ from clientslib.worker import Worker
 STORE_MIB = 64
 TENANT = "ucm"
 BATCH = 16
-SETTINGS = ".ucm_gc.config"
-# A stopped engine counts as running until its heartbeat is this old.
-HEARTBEAT_SECONDS = 60
 
 
 def blocks(prefix: str) -> list[str]:
@@ -27,15 +23,13 @@ def blocks(prefix: str) -> list[str]:
 class UcmChecks:
     def __init__(self, python: str, mount: Place) -> None:
         self.python, self.mount = python, mount
-        self.directory = os.path.join(mount.mountpoint, TENANT)
-        os.mkdir(self.directory)
+        blocks_directory = os.path.join(mount.mountpoint, TENANT, "revision")
+        os.makedirs(blocks_directory)
         mount.keep_directories(TENANT)
-        self.start_first()
-
-    def start_first(self) -> None:
+        self.directory = os.path.join(mount.local, "backend")
+        os.mkdir(self.directory)
+        os.symlink(blocks_directory, os.path.join(self.directory, "data"))
         self.worker = self.start()
-        assert self.hits(blocks("never")) == 0, "a block that was never put is a hit"
-        self.mount.pin(os.path.join(self.directory, SETTINGS))
 
     def start(self) -> Worker:
         command = [self.python, "-B", os.path.join(HERE, "ucm_worker.py"), self.directory]
@@ -104,23 +98,18 @@ class UcmChecks:
         assert 0 < hits < len(batches) * BATCH, f"{hits} blocks are hits"
         return f"no put fails, and {hits} of {len(batches) * BATCH} blocks stay"
 
-    def start_after_eviction(self) -> None:
-        """a second process starts after the evictions"""
-        self.mount.needs_mount()
-        names = blocks("second")
-        self.assert_stores(names)
-        second = self.start()
-        try:
-            assert second.ask(call="get", blocks=names) == [BATCH, 0], "a block is missing"
-        finally:
-            second.kill()
+    def second_start(self) -> None:
+        """another process starts after an eviction, and after a removal"""
+        lost = blocks("before-the-losses")
+        self.assert_stores(lost)
+        for loss in self.mount.losses(TENANT):
+            assert self.hits(lost) == 0, f"a block has outlasted the {loss}"
+            lost = blocks(f"after-{loss}")
+            second = self.start()
+            try:
+                assert second.ask(call="put", blocks=lost, layers=list(range(LAYERS))), f"a put has failed after the {loss}"
+            finally:
+                second.kill()
+            assert self.hits(lost) == BATCH, f"a block is missing after the {loss}"
 
-    def start_after_removal(self) -> None:
-        """after the removal, all processes stop, and one starts a minute later"""
-        self.mount.needs_mount()
-        self.stop()
-        time.sleep(HEARTBEAT_SECONDS)
-        self.start_first()
-        self.assert_stores(blocks("started"))
-
-    ALL = (read_back, mount_restart, daemon_killed, eviction, start_after_eviction, removal, start_after_removal)
+    ALL = (read_back, mount_restart, daemon_killed, eviction, removal, second_start)
