@@ -9,7 +9,7 @@ from benchlib.engine_page import Measured, cell, ratio
 from benchlib.engine_rows import COPYING, ESTIMATED, FENCEFS, HEADLINE, MANUAL, PLAIN, SIZES_KIB, Row, size_name
 from benchlib.page import HEADINGS, markdown_table
 
-PAGES = ("README.md", "docs/performance.md", "docs/library.md", "docs/dev/speed.md")
+PAGES = ("README.md", "docs/performance.md", "docs/library.md", "docs/adapters.md", "docs/dev/speed.md")
 # The columns of the manual's table of large stores.
 MILLIONS = (1, 10, 100)
 # The columns of client/bench/table.py for each engine, with its defaults first; and the rows that the manual shows.
@@ -66,10 +66,11 @@ def first_table(section: str) -> list[list[str]]:
 
 
 def first_table_blocks(results: str) -> dict[str, str]:
-    """The manual gets the table of whole requests, and the first table of a large host without its targets."""
+    """The manual gets the first table of these parts, and that of a large host without its targets."""
     blocks = {}
-    if requests := section_of(results, "requests").strip():
-        blocks["requests"] = requests.partition("\n\n")[0]
+    for part in ("requests", "checksums", "weights"):
+        if section := section_of(results, part).strip():
+            blocks[part] = section.partition("\n\n")[0]
     if large_host := first_table(section_of(results, "large-host")):
         head, *rows = (cells[:3] for cells in large_host)
         blocks["large-host"] = markdown_table(head, rows)

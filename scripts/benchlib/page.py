@@ -16,6 +16,8 @@ HEADINGS = {
     "engines": "## The engines' puts and gets\n",
     "requests": "## Whole requests\n",
     "library": "## The library and the engines' backends\n",
+    "checksums": "## The library's checksums\n",
+    "weights": "## Hashing the weights\n",
     "neighbours": "## Neighbours\n",
     "large-host": "## A large host\n",
     "stock": "## An ordinary user on a stock kernel\n",
