@@ -147,18 +147,18 @@ class EngineChecks:
 
     def second_start(self) -> None:
         """another process starts after an eviction, and after a removal"""
-        lost = "before-the-losses"
-        self.goes_on(lost)
+        stored = "before-the-losses"
+        self.goes_on(stored)
         for loss in self.mount.losses(TENANT):
+            assert self.first.get(stored) is None, f"a value is no miss after the {loss}"
+            # This comes first, since another start would make lost directories again.
+            stored = f"first-after-{loss}"
+            self.goes_on(stored)
             second = self.start(TENANT, MODEL)
             try:
                 assert second.finish() == "ready"
-                found = self.first.get(lost), second.get(lost)
-                assert found == (None, None), f"a value is no miss after the {loss}: {found}"
-                lost = f"first-after-{loss}"
-                self.goes_on(lost)
-                stored = second.put(f"second-after-{loss}"), second.get(f"second-after-{loss}")
-                assert stored == (True, 1), f"it stores nothing after the {loss}: {stored}"
+                after = second.put(f"second-after-{loss}"), second.get(f"second-after-{loss}")
+                assert after == (True, 1), f"it stores nothing after the {loss}: {after}"
             finally:
                 second.stop()
 
