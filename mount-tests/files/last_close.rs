@@ -232,6 +232,7 @@ fn a_new_key_that_cannot_be_stored_fails_at_its_write() {
              printf %400000s > $R/t/pinned; {BINARY} pin $R/t/pinned
              refused 'quota exceeded' eval 'printf %700000s > $R/t/k'; [ ! -e $R/t/k ]
              printf %300000s > $R/t/k; [ $(wc -c < $R/t/k) = 300000 ]
+             refused 'quota exceeded' eval 'printf %1200000s >> $R/t/k'; echo log > $R/t/k
              exec 9>> $R/t/k; refused 'quota exceeded|No space' eval 'printf %1200000s > $R/t/k'"
         ))
         .ok();
@@ -262,6 +263,19 @@ fn calls_that_name_no_key_wait_for_a_value_that_was_just_closed() {
             }
         },
     );
+}
+
+#[test]
+fn a_synced_log_that_is_emptied_keeps_its_later_lines() {
+    each(|m| {
+        let mut logger = m.peer();
+        for line in ["b'one'", "b'one' * 1000"] {
+            logger.run(&format!("f = open(M + '/log', 'xb', 0); f.write({line}); os.fsync(f)"));
+            m.shell(": > $M/log; [ ! -s $M/log ]").ok();
+            logger.run("f.write(b'two'); os.fsync(f); f.close()");
+            assert_eq!(m.shell("tr -d '\\0' < $M/log; rm $M/log").ok(), "two");
+        }
+    });
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::shared_locks::{OPENS, TAKE, hold, is_refused, mixes, open};
 use crate::age::tables::sizes;
 use crate::daemon::supervise::{hand_on, kill};
-use crate::harness::{Builder, Mount, each_with, wait_until};
+use crate::harness::{BINARY, Builder, Mount, each_with, wait_until};
 use crate::machine::can_hand_over;
 
 fn with_quick_hand_overs(body: impl Fn(&mut Mount)) {
@@ -60,6 +60,18 @@ fn locks_of_a_plain_tenant_hold_across_crashes_and_reloads() {
     with_quick_hand_overs(|m| {
         m.shell("setfattr -n user.fencefs.writes -v plain $M").ok();
         locks_hold_under_later_daemons(m);
+    });
+}
+
+#[test]
+fn a_locked_file_is_not_evicted_after_a_crash() {
+    with_quick_hand_overs(|m| {
+        let (mut holder, mut other) = (m.peer(), m.peer());
+        m.shell(&format!("{BINARY} quota $R --tenant default 1MiB")).ok();
+        hold(&mut holder, "job.pid", Some(6), "os.O_RDWR");
+        kill(m);
+        other.run("for n in range(60): write(f'{M}/{n}', b'v' * 100000); read(f'{M}/{n}'); read(f'{M}/{n}')");
+        assert!(is_refused(&mut other, "job.pid", "os.O_RDWR"));
     });
 }
 

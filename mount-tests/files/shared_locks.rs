@@ -89,6 +89,21 @@ fn a_waiter_keeps_the_lock_that_it_gets_from_a_writer() {
 }
 
 #[test]
+fn a_holder_that_writes_its_pid_by_name_keeps_the_lock() {
+    each(|m| {
+        let (mut holder, mut other) = (m.peer(), m.peer());
+        for (old, flags) in [None, Some(0)].into_iter().flat_map(|old| OPENS.map(|flags| (old, flags))) {
+            hold(&mut holder, "job.pid", old, flags);
+            holder.run("write(M + '/job.pid', b'pid')");
+            assert!(is_refused(&mut other, "job.pid", OPENS[2]), "{old:?}, {flags}");
+            holder.run("os.close(fd)");
+            assert_eq!(other.text("read(M + '/job.pid')"), "pid", "{old:?}, {flags}");
+            other.run("os.unlink(M + '/job.pid')");
+        }
+    });
+}
+
+#[test]
 fn a_counter_that_is_its_own_lock_file_loses_nothing() {
     each(|m| {
         m.shell(

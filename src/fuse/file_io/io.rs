@@ -197,7 +197,7 @@ impl FileIo {
         match (handle.node_edited_in_place(), &handle.writing) {
             (Some(id), _) => {
                 let end = at.saturating_add(bytes);
-                if handle.replaces_in_place {
+                if handle.is_short_of_room {
                     self.capacity.require_edited_size_within_quota(id, end)?;
                 }
                 self.capacity.grant_and_check_edit_growth(id, file, end)

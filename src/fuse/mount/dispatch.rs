@@ -793,6 +793,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin_timed_request("getxattr", FuseOperation::Getxattr, ino);
         #[cfg(feature = "failpoints")]
         if name == at_rest::WAIT_FOR_IDLE_XATTR {
+            fs.opener.invalidate_entries_of_inherited_inodes();
             return at_rest::reply_once_mount_is_idle(
                 fs.store.write_watch(),
                 fs.store.periodic_task_runner(),

@@ -135,6 +135,12 @@ impl OpenInode {
         self.uses.edits.load(Ordering::Relaxed) > 0 || self.is_being_created()
     }
 
+    /// Whether a descriptor can change the inode's published value.
+    pub(crate) fn is_written_in_place(&self) -> bool {
+        self.uses.edits.load(Ordering::Relaxed) > 0
+            || self.writing.as_ref().is_some_and(|w| w.state(|write| write.is_open()))
+    }
+
     /// Whether the write that created the inode has yet to finish its last close.
     pub(crate) fn is_being_created(&self) -> bool {
         self.writing.as_ref().is_some_and(|w| w.state(|write| write.last_close != LastCloseProgress::Done))
@@ -150,8 +156,8 @@ pub(crate) struct Handle {
     pub(crate) writing: Option<Arc<PendingWrite>>,
     /// The node that this handle edits in place.
     pub(crate) edits: Option<NodeId>,
-    /// The handle has emptied a log or a locked key in place, as a shell does, which would not notice an error of its close.
-    pub(crate) replaces_in_place: bool,
+    /// The handle only writes, in place, and its quota is near. A shell would not notice an error of the close.
+    pub(crate) is_short_of_room: bool,
     pub(crate) client: FileOpenerIdentity,
     /// The id of the thread that opened the file.
     pub(crate) opened_by: u32,

@@ -45,7 +45,7 @@ use crate::store::epoch::home::TenantEpoch;
 use crate::store::space::growth::StagedGrowth;
 use crate::store::{NodeId, Staged};
 
-/// The room that a new key must be able to get for its writes to use passthrough. A shell's builtin writes far less.
+/// The room that a write-only file must be able to get for its writes to use passthrough. A shell's builtin writes far less.
 const ROOM_FOR_UNSEEN_WRITES_BYTES: u64 = 16 << 20;
 
 /// The reply to an open or a create: the two differ in the attributes that a create carries.
@@ -247,8 +247,12 @@ impl FileOpener {
             HandleAccess::Edit(file) => (open.file.with_other_descriptor(file), None, Some(open.node)),
             HandleAccess::Write(writing) => (writing.file.clone(), Some(writing), None),
         };
-        let replaces_in_place =
-            op.flags.truncates() && !op.flags.reads() && edits.is_some_and(|id| !self.tree.is_plain(id));
+        let may_outgrow = |id| {
+            self.capacity
+                .require_edited_size_within_quota(id, attr.size.saturating_add(ROOM_FOR_UNSEEN_WRITES_BYTES))
+                .is_err()
+        };
+        let is_short_of_room = !op.flags.reads() && edits.is_some_and(may_outgrow);
         let client = self.opens.client_of_caller(op.who);
         let opened_by = op.who.tid;
         let progress = SequentialReadDetector::default();
@@ -257,7 +261,7 @@ impl FileOpener {
             file,
             writing,
             edits,
-            replaces_in_place,
+            is_short_of_room,
             client,
             opened_by,
             progress,
@@ -299,7 +303,7 @@ impl FileOpener {
             // The backing file and the page cache of a shared inode hold the old value.
             _ if handle.is_overwriting_through_old_inode() => FopenFlags::FOPEN_DIRECT_IO,
             _ if open.uses.has_foreign_backing.load(Ordering::Relaxed) => FopenFlags::FOPEN_DIRECT_IO,
-            Some(_) if handle.replaces_in_place || open.uses.cut.cause.get().is_some() => {
+            Some(_) if handle.is_short_of_room || open.uses.cut.cause.get().is_some() => {
                 FopenFlags::FOPEN_DIRECT_IO
             }
             Some(_) if flags.writes() && self.must_route_writes_through_daemon(open, flags) => {

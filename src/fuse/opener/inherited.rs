@@ -7,6 +7,7 @@
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use fuser::INodeNo;
 use hashbrown::HashMap;
@@ -26,6 +27,8 @@ use crate::os::{self, Attr};
 use crate::store::NodeId;
 use crate::workers::pool::PoolJobKind;
 
+const PAUSE_PER_INHERITED_INODE: Duration = Duration::from_millis(10);
+
 /// An inode that a program may still have open under an earlier daemon.
 pub(super) enum InheritedOpen {
     Adopted(Arc<OpenInode>),
@@ -35,7 +38,10 @@ pub(super) enum InheritedOpen {
 
 impl FileOpener {
     /// Adopts the inodes that were open under the last daemon. Call this before the first request.
-    pub(in crate::fuse) fn adopt_earlier_daemons_open_inodes(&self, is_stand_in: bool) -> Result<()> {
+    pub(in crate::fuse) fn adopt_earlier_daemons_open_inodes(
+        self: &Arc<Self>,
+        is_stand_in: bool,
+    ) -> Result<()> {
         let files = self.inodes.earlier_daemons_open_files();
         let locked = if files.is_empty() { Default::default() } else { self.cache.locked_inode_numbers()? };
         let mut numbers = HashMap::new();
@@ -50,7 +56,9 @@ impl FileOpener {
                 Some(inode) => {
                     numbers.insert(inode.node, number);
                     *inode.uses.journaled.lock() = Some(file);
-                    InheritedOpen::Adopted(self.count_inherited_open(OpenInode { backing, ..inode })?)
+                    InheritedOpen::Adopted(
+                        self.count_inherited_open(OpenInode { backing, ..inode }, is_locked)?,
+                    )
                 }
                 None if is_usable && is_stand_in => InheritedOpen::PassedOn(file, backing),
                 None => {
@@ -59,10 +67,11 @@ impl FileOpener {
                     continue;
                 }
             };
-            self.invalidate_entry_of(&kept);
             self.inherited.lock().insert(number, kept);
         }
         self.inodes.adopt_file_numbers(numbers);
+        let opener = Arc::downgrade(self);
+        self.workers.timer().repeat(move || opener.upgrade()?.invalidate_entries_of_inherited_inodes());
         Ok(())
     }
 
@@ -125,13 +134,13 @@ impl FileOpener {
         Ok(writing)
     }
 
-    fn count_inherited_open(&self, inode: OpenInode) -> Result<Arc<OpenInode>> {
+    fn count_inherited_open(&self, inode: OpenInode, is_locked: bool) -> Result<Arc<OpenInode>> {
         // Nobody knows how many lookups the kernel has counted.
         self.tree.add_permanent_references(inode.node)?;
         inode.uses.cut.is_readable.store(true, Ordering::SeqCst);
         let open = Arc::new(inode);
         self.opens.count_open(open.node, Some(&open));
-        if open.writing.is_none() && self.view.stat_open_value(&open)?.size_bytes == 0 {
+        if open.writing.is_none() && (is_locked || self.view.stat_open_value(&open)?.size_bytes == 0) {
             self.publisher.protect_from_eviction(&open);
         }
         Ok(open)
@@ -148,6 +157,14 @@ impl FileOpener {
         if let Some((parent, name)) = place {
             self.cache.queue_invalidation_of_entry_in(INodeNo(parent), name);
         }
+    }
+
+    /// The timer's task, since a lookup can cache an inode again just before its last close. Returns the next pause.
+    pub(crate) fn invalidate_entries_of_inherited_inodes(&self) -> Option<Duration> {
+        let inherited = self.inherited.lock();
+        inherited.values().for_each(|kept| self.invalidate_entry_of(kept));
+        let count = u32::try_from(inherited.len()).ok().filter(|count| *count > 0)?;
+        Some(Duration::from_secs(1) + PAUSE_PER_INHERITED_INODE * count)
     }
 
     /// Notes a RELEASE, which may be the last of an inherited inode.

@@ -11,15 +11,28 @@ use crate::error::Result;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::writes::rules;
-use crate::fuse::writes::state::{WriteState, WrittenInode};
+use crate::fuse::writes::state::{FirstOpenIntent, WriteState, WrittenInode};
 use crate::store::NodeId;
 
 impl FileOpener {
-    /// Whether O_TRUNC empties a published file in place, because a program has locked it and nobody is replacing it.
-    pub(super) fn is_locked_in_place(&self, open: &OpenInode) -> Result<bool> {
+    /// Whether O_TRUNC empties a published file in place, because it is locked and no other thread is replacing it. Such a
+    /// file is not evicted while it is open.
+    pub(super) fn is_locked_in_place(&self, op: OpenRequest, open: &OpenInode) -> Result<bool> {
+        let is_own =
+            |writing: &Arc<PendingWrite>| writing.state(|write| write.is_written_by_thread(op.who.tid));
         let is_candidate = self.tree.is_visible_or_staged_in_directory(open.node)
-            && self.view.staged_writes_through_inode(open.node).is_empty();
-        Ok(is_candidate && self.cache.is_locked(open.node)?)
+            && self.view.staged_writes_through_inode(open.node).iter().all(is_own);
+        Ok(is_candidate && self.cache.is_locked(open.node)? && self.publisher.protect_from_eviction(open))
+    }
+
+    /// Whether O_TRUNC empties a staged file in place, because it is locked and is not another thread's put.
+    pub(super) fn is_staged_lock_file(&self, op: OpenRequest, open: &OpenInode) -> Result<bool> {
+        let is_candidate = |write: &WriteState| {
+            write.intent != FirstOpenIntent::Lock
+                && (!write.is_truncating || write.is_written_by_thread(op.who.tid))
+        };
+        Ok(open.staged_write().is_some_and(|writing| writing.state(is_candidate))
+            && self.cache.is_locked(open.node)?)
     }
 
     /// The inode of another writer of the key of `old`, if the caller's overwrite must share it.

@@ -214,9 +214,9 @@ impl FileOpener {
             _ if self.tree.is_plain(id) || open.as_ref().is_some_and(|open| self.is_log(open)) => {
                 return self.open_for_in_place_edit(op, id);
             }
-            (Some(open), None | Some(ReopenTarget::InPlace), _)
-                if flags.truncates() && self.is_locked_in_place(open)? =>
-            {
+            // The kernel's retry shows whether the caller reopens a descriptor of its own overwrite.
+            (_, Some(ReopenTarget::Replacement(_)), RetryRouteToInode::First) => {}
+            (Some(open), ..) if flags.truncates() && self.is_locked_in_place(op, open)? => {
                 return self.open_for_in_place_edit(op, id);
             }
             _ => {}

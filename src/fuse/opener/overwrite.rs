@@ -283,6 +283,9 @@ impl FileOpener {
         op: OpenRequest,
         made: &Arc<OpenInode>,
     ) -> Result<OpenedFile> {
+        if self.is_staged_lock_file(op, made)? {
+            return self.add_handle_to_staged_inode(op, made);
+        }
         let old = OpenValue::from_file(made.node, made.file.file_without_waiting())?;
         let _open = self.publisher.count_open_if_still_open(made)?;
         if made.backing.is_none() {

@@ -8,6 +8,7 @@ use crate::at_once::require_blocking_allowed;
 use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::kernel_cache::StaleEntry;
+use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
@@ -43,7 +44,9 @@ impl ValuePublisher {
         writing.wait_for_acknowledged_writes();
         if !still_open
             && staged.is_staged()
-            && (writing.state(WriteState::is_overtaken) || self.empty_value_yields_to_newer_data(writing)?)
+            && (writing.state(WriteState::is_overtaken)
+                || self.empty_value_yields_to_newer_data(writing)?
+                || self.empty_written_file_in_place(writing)?)
         {
             staged.discard();
         }
@@ -127,6 +130,28 @@ impl ValuePublisher {
             Err(e) if e.kind() == Kind::NotFound => Ok(false),
             key => Ok(key?.is_some_and(|key| key.attr.size_bytes > 0)),
         }
+    }
+
+    /// Empties the old value instead, if the new one is empty and a program still writes the old one in place, as it does
+    /// a log. Returns whether it did.
+    fn empty_written_file_in_place(&self, writing: &PendingWrite) -> Result<bool> {
+        let Some(old) = writing.state(|write| write.inode.overwritten_node()) else { return Ok(false) };
+        let at = writing.target_name();
+        let is_log = self.opens.open_inode_of(old).is_some_and(|open| open.is_written_in_place())
+            && self.records.child(at.dir, &at.name) == Some(old)
+            && writing.is_empty()
+            && !writing.integrity.has_failed();
+        if !is_log {
+            return Ok(false);
+        }
+        require_blocking_allowed("emptying a file")?;
+        if let Err(e) = self.editor.truncate(old, 0) {
+            log::debug!("a file is replaced, since it cannot be emptied: {e}");
+            return Ok(false);
+        }
+        self.cache.invalidate_attributes(old);
+        self.cache.queue_awaited_invalidation(Invalidation::Inode { ino: self.inodes.number(old) });
+        Ok(true)
     }
 
     /// Discards a value that could not be published. Its later writes, syncs and closes get the same error.

@@ -37,6 +37,8 @@ pub(crate) struct WriteState {
     pub(crate) origin: Option<TmpfileOrigin>,
     pub(crate) intent: FirstOpenIntent,
     pub(crate) is_read_write: bool,
+    /// The first open had O_TRUNC.
+    pub(crate) is_truncating: bool,
     /// The id of the thread that began the write.
     pub(crate) thread: u32,
     pub(crate) phase: WritePhase,
@@ -312,6 +314,7 @@ impl WriteState {
             origin: None,
             intent,
             is_read_write: flags.is_read_write(),
+            is_truncating: flags.truncates(),
             thread,
             phase: if matches!(inode, WrittenInode::Own { .. }) {
                 WritePhase::Reserved
@@ -395,6 +398,11 @@ impl WriteState {
     /// Whether `process` has opened the file. Never true in a foreign PID namespace, whose processes cannot be told apart.
     pub(crate) fn is_opener(&self, process: Process) -> bool {
         process != Process::UNKNOWN && process.is_among(&self.openers)
+    }
+
+    /// Whether `thread` began the write. Never true in a foreign PID namespace.
+    pub(crate) fn is_written_by_thread(&self, thread: u32) -> bool {
+        thread != 0 && thread == self.thread
     }
 
     /// Whether an opener has closed the file with data. After the last RELEASE: whether that is still its content.
