@@ -24,12 +24,12 @@ fn cat_fails_under_dash_as_under_bash() {
                 assert_eq!(m.shell("ls $M; cat $M/key $R/other/key").ok(), "key\nold\nold\n");
                 m.shell(&format!("{shell} -ec 'cat $W/big > $R/other/fits; rm $R/other/fits'")).ok();
             }
-            // The opener can still make the value fit.
+            // The command's failed write costs the opener its value.
             let mut opener = m.peer();
             opener.run("import subprocess; fd = os.open(M + '/cut', os.O_WRONLY | os.O_CREAT)");
             opener.run("subprocess.call(['cat', W + '/big'], stdout=fd, stderr=subprocess.DEVNULL)");
-            opener.run("os.ftruncate(fd, 3); os.close(fd)");
-            assert_eq!(fs::read(m.key("cut")).unwrap(), [0; 3]);
+            assert_eq!(opener.error("os.close(fd)"), "EDQUOT");
+            assert!(!fs::exists(m.key("cut")).unwrap());
         },
     );
 }

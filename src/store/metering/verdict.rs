@@ -9,7 +9,7 @@
 //!   and close then fail with ENOSPC. A key that was pinned when it was opened stays, and the write fails.
 //! - The same happens if the disk is full and the value has grown by 16 MiB.
 //! - If an unpinned value grows larger than its tenant's quota, fencefs evicts that key at its last close,
-//!   with the error EDQUOT.
+//!   with the error EDQUOT. A write-only descriptor that was opened within 16 MiB of the quota fails at its write.
 //!
 //! # A nearly full disk (docs/reference/capacity.md)
 //!
