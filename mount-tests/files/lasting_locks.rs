@@ -76,13 +76,20 @@ fn a_locked_file_is_not_evicted_after_a_crash() {
 }
 
 #[test]
-fn an_unlinked_lock_file_excludes_nobody_after_a_crash() {
+fn a_lock_file_that_has_lost_its_name_excludes_nobody_after_a_crash() {
     with_quick_hand_overs(|m| {
-        let (mut holder, mut other) = (m.peer(), m.peer());
-        hold(&mut holder, "lock", Some(0), "os.O_RDWR");
-        other.run("os.unlink(M + '/lock')");
-        kill(m);
-        other.run("fd = os.open(M + '/lock', os.O_CREAT | os.O_EXCL | os.O_RDWR)");
-        other.run(TAKE);
+        for end in [
+            "rm $M/lock",
+            "touch $M/new; mv $M/new $M/lock",
+            &format!("{BINARY} remove-all $R --tenant default"),
+        ] {
+            let (mut holder, mut other) = (m.peer(), m.peer());
+            hold(&mut holder, "lock", Some(6), "os.O_RDONLY");
+            m.shell(&format!("{end}; echo new > $M/lock")).ok();
+            kill(m);
+            hold(&mut other, "lock", None, "os.O_RDONLY");
+            assert_eq!(other.text("mmap.mmap(fd, 0, prot=mmap.PROT_READ)[:]"), "new\n", "{end}");
+            other.run("os.unlink(M + '/lock')");
+        }
     });
 }

@@ -38,6 +38,8 @@ pub(super) struct OpenFileLine {
     pub(super) backing_id: u32,
     /// The device and the inode number of the file in the store.
     pub(super) file: (u64, u64),
+    /// The epoch of the file's tenant.
+    pub(super) epoch: u64,
     /// The file's mode, user and group.
     pub(super) owner: (u32, u32, u32),
     pub(super) place: JournalParentAndName<'static>,
@@ -45,12 +47,13 @@ pub(super) struct OpenFileLine {
 
 impl OpenFileLine {
     fn parse(text: &str) -> Option<OpenFileLine> {
-        let [number, backing_id, dev, ino, mode, uid, gid, parent, word] =
+        let [number, backing_id, dev, ino, epoch, mode, uid, gid, parent, word] =
             text.split(' ').collect::<Vec<_>>().try_into().ok()?;
         Some(OpenFileLine {
             number: number.parse().ok()?,
             backing_id: backing_id.parse().ok()?,
             file: (dev.parse().ok()?, ino.parse().ok()?),
+            epoch: epoch.parse().ok()?,
             owner: (mode.parse().ok()?, uid.parse().ok()?, gid.parse().ok()?),
             place: JournalParentAndName {
                 is_directory: false,
@@ -63,8 +66,13 @@ impl OpenFileLine {
 
 impl fmt::Display for OpenFileLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let OpenFileLine { number, backing_id, file: (dev, ino), owner: (mode, uid, gid), place } = self;
-        write!(f, "{number} {backing_id} {dev} {ino} {mode} {uid} {gid} {} {}", place.parent, place.word)
+        let OpenFileLine { number, backing_id, file: (dev, ino), epoch, owner: (mode, uid, gid), place } =
+            self;
+        write!(
+            f,
+            "{number} {backing_id} {dev} {ino} {epoch} {mode} {uid} {gid} {} {}",
+            place.parent, place.word
+        )
     }
 }
 
@@ -224,6 +232,7 @@ mod tests {
                 number: far,
                 backing_id: 3,
                 file: (4, 5),
+                epoch: 8,
                 owner: (0o640, 6, 7),
                 place: file.clone(),
             })),

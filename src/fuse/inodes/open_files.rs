@@ -8,6 +8,7 @@ use hashbrown::HashMap;
 use super::InodeNumberMap;
 use super::lines::{InodeJournalLine, JournalParentAndName, OpenFileLine};
 use crate::fuse::writes::EntryName;
+use crate::key::Epoch;
 use crate::os::Attr;
 use crate::percent::decode;
 use crate::store::{NodeId, Owner};
@@ -33,6 +34,11 @@ impl JournaledOpenFile {
     /// Whether the inode was opened on the store's file with these attributes.
     pub(in crate::fuse) fn is_file(&self, attr: &Attr) -> bool {
         self.0.file == (attr.dev, attr.ino)
+    }
+
+    /// Whether a removal has deleted the file, if its tenant is now in `epoch`.
+    pub(in crate::fuse) fn is_removed(&self, epoch: Epoch) -> bool {
+        self.0.epoch < epoch.0
     }
 
     pub(in crate::fuse) fn owner(&self) -> Owner {
@@ -67,6 +73,7 @@ impl InodeNumberMap {
         id: NodeId,
         at: &EntryName,
         attr: &Attr,
+        epoch: Epoch,
         backing_id: Option<u32>,
     ) -> JournaledOpenFile {
         let Owner { mode, uid, gid } = Owner::from(attr);
@@ -74,6 +81,7 @@ impl InodeNumberMap {
             number: self.number(id).0,
             backing_id: backing_id.unwrap_or(0),
             file: (attr.dev, attr.ino),
+            epoch: epoch.0,
             owner: (mode, uid, gid),
             place: JournalParentAndName::new(false, self.number(at.dir).0, &at.name),
         })

@@ -86,7 +86,11 @@ impl DirectoryEditor {
             _ if flags.is_empty() => RenameHow::Replace,
             _ => return Err(Error::new(Kind::Invalid, "these rename flags are not supported")),
         };
+        let replaced = self.records.child(to.at.dir, &to.at.name).filter(|_| how == RenameHow::Replace);
         self.rename_entry(who, EntryRename { from: &from.at, to: &to.at, how }).map_err(without_copy)?;
+        replaced
+            .and_then(|id| self.opens.open_inode_of(id))
+            .inspect(|open| self.publisher.journal_inode_gone(open));
         self.publisher.journal_inodes_renamed_to(&to.at);
         if how == RenameHow::Exchange {
             self.publisher.journal_inodes_renamed_to(&from.at);

@@ -57,7 +57,7 @@ impl FileOpener {
                     numbers.insert(inode.node, number);
                     *inode.uses.journaled.lock() = Some(file);
                     InheritedOpen::Adopted(
-                        self.count_inherited_open(OpenInode { backing, ..inode }, is_locked)?,
+                        self.count_inherited_open(OpenInode { backing, ..inode }, is_locked),
                     )
                 }
                 None if is_usable && is_stand_in => InheritedOpen::PassedOn(file, backing),
@@ -85,7 +85,8 @@ impl FileOpener {
         let at = EntryName { dir: dir?, name };
         let stored = self.open_stored_file(&at);
         let is_same_file = stored.as_ref().is_some_and(|(_, _, attr)| file.is_file(attr));
-        if !is_same_file && (!is_locked || self.tree.is_plain(at.dir)) {
+        let epoch = self.records.tenant_epoch_of(at.dir).ok()?.epoch;
+        if !is_same_file && (!is_locked || self.tree.is_plain(at.dir) || file.is_removed(epoch)) {
             return None;
         }
         let inode = match stored
@@ -104,6 +105,8 @@ impl FileOpener {
                 OpenInode { writing: Some(writing), ..inode }
             }
         };
+        // Nobody knows how many lookups the kernel has counted.
+        self.tree.add_permanent_references(inode.node).ok()?;
         inode.uses.has_foreign_backing.store(!is_same_file, Ordering::Relaxed);
         Some(inode)
     }
@@ -134,16 +137,15 @@ impl FileOpener {
         Ok(writing)
     }
 
-    fn count_inherited_open(&self, inode: OpenInode, is_locked: bool) -> Result<Arc<OpenInode>> {
-        // Nobody knows how many lookups the kernel has counted.
-        self.tree.add_permanent_references(inode.node)?;
+    fn count_inherited_open(&self, inode: OpenInode, is_locked: bool) -> Arc<OpenInode> {
         inode.uses.cut.is_readable.store(true, Ordering::SeqCst);
         let open = Arc::new(inode);
         self.opens.count_open(open.node, Some(&open));
-        if open.writing.is_none() && (is_locked || self.view.stat_open_value(&open)?.size_bytes == 0) {
+        let is_empty = || self.view.stat_open_value(&open).is_ok_and(|attr| attr.size_bytes == 0);
+        if open.writing.is_none() && (is_locked || is_empty()) {
             self.publisher.protect_from_eviction(&open);
         }
-        Ok(open)
+        open
     }
 
     /// Drops the name's cached entry, so that the kernel forgets the inode as soon as nobody has it open.

@@ -32,7 +32,13 @@ impl ValuePublisher {
             && attr.named
         {
             let backing_id = open.backing.as_ref().map(RegisteredBackingFile::number);
-            *journaled = Some(self.inodes.journal_open_file(open.node, at, &attr, backing_id));
+            *journaled = Some(self.inodes.journal_open_file(
+                open.node,
+                at,
+                &attr,
+                open.tenant_epoch.epoch,
+                backing_id,
+            ));
         }
     }
 
@@ -49,7 +55,7 @@ impl ValuePublisher {
         }
     }
 
-    /// Takes an inode off the list, at its last close or when it is unlinked.
+    /// Takes an inode off the list, at its last close or when an unlink or a rename has taken its name.
     pub(crate) fn journal_inode_gone(&self, open: &OpenInode) {
         let journaled = open.uses.journaled.lock().take();
         if journaled.is_some_and(|file| !self.inodes.journal_closed_file(&file)) {
