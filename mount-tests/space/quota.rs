@@ -212,7 +212,7 @@ fn a_value_that_outgrows_its_quota_in_place_goes_first() {
              echo s > $R/tb/log; echo s > $M/log",
         )
         .ok();
-        let append = "fd = os.open(P, os.O_WRONLY | os.O_APPEND)
+        let append = "fd = os.open(P, os.O_RDWR | os.O_APPEND)
 block, told = bytes(1 << 20), []
 try:
     for n in range(N): os.write(fd, block)
