@@ -133,8 +133,8 @@ def test_a_storm_loses_no_byte_and_a_hoarder_costs_its_neighbour_nothing(mounts)
             each.result()
         assert all(load(guarded, kept, MIB // 4)) and all(put(guarded, ["new"], MIB))
         tenants = lambda: {tenant["name"]: tenant for tenant in mount.status()["tenants"]}  # noqa: E731
-        assert tenants()["guarded"]["evicted_keys"] == 0 and tenants()["hoarder"]["open_bytes"] > 20 * MIB
-        assert len(hoard) < 40, "it is refused soon after it holds the store's quota"
+        assert tenants()["guarded"]["evicted_keys"] == 0 and tenants()["hoarder"]["open_bytes"] >= 2 * MIB
+        assert len(hoard) < 16, "it is refused soon after it holds its own quota"
         for fd, key in hoard.items():
             with open(fd, "rb") as file:
                 assert file.read() == value(key, MIB)
