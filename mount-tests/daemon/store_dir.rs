@@ -301,7 +301,8 @@ fn swapped_arguments_hide_no_store() {
 #[test]
 fn a_tenant_takes_values_after_its_directories_were_deleted_from_the_store() {
     each(|m| {
-        m.shell("echo old > $M/k; rm -rf $S/data/t/default/*; echo new > $M/l; echo new > $M/k").ok();
+        m.shell("echo old > $M/k; at_rest $R; rm -rf $S/data/t/default/*; echo new > $M/l; echo new > $M/k")
+            .ok();
         m.remount();
         assert_eq!(m.shell("cat $M/k $M/l").ok(), "new\nnew\n");
     });

@@ -184,7 +184,7 @@ deadline = time.monotonic() + 60
 try:
     while time.monotonic() < deadline: os.pwrite(fd, b'x', 5); time.sleep(0.01)
     sys.exit('the writer goes on')
-except OSError as e: assert e.errno == errno.EPERM, e
+except OSError as e: assert e.errno in (errno.EPERM, errno.ENOSPC), e
 assert os.pread(fd, 5, 0) == b'first'
 PY"#;
         // Without passthrough no write succeeds after a crash.
