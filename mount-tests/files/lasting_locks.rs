@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::shared_locks::{OPENS, TAKE, hold, is_refused, mixes, open};
+use super::shared_locks::{OPENS, hold, is_refused, mixes, open};
 use crate::age::tables::sizes;
 use crate::daemon::supervise::{hand_on, kill};
 use crate::harness::{BINARY, Builder, Mount, each_with, wait_until};

@@ -11,7 +11,7 @@ pub(super) const OPENS: [&str; 5] = [
     "os.O_RDWR",
     "os.O_RDONLY",
 ];
-pub(super) const TAKE: &str = "fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)";
+const TAKE: &str = "fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)";
 
 pub(super) fn open(peer: &mut Peer, name: &str, flags: &str) {
     peer.run(&format!("fd = os.open(M + '/{name}', os.O_CREAT | {flags}, 0o644)"));
