@@ -240,13 +240,13 @@ fn a_temporary_file_that_missed_a_part_in_the_stand_in_is_not_renamed() {
 #[test]
 fn locks_hold_in_the_stand_in_and_after_it() {
     with_slow_store(
-        r#"start; becomes ready; mkdir $M/d; touch $M/d/{old,idle}; mkfifo locked end
+        r#"start; becomes ready; mkdir $M/d; touch $M/d/{old,idle}; mkfifo end; exec 6<> end
            guards=('exec 9> $M/d/new' 'exec 9>> $M/d/old' 'exec 9> $M/d/late' 'exec 9< $M/d/idle')
-           holds() { bash -c "$1; flock 9; echo > locked; read -r < end" & read -r < locked; }
+           holds() { bash -c "$1; flock 9; echo >&5; read -rt 100 -u 6" & read -rt 30 -u 5; }
            excludes() { for guard; do fails 7 '' bash -c "$guard; echo; flock -n 9 || exit 7"; done; }
            holds "${guards[0]}"; holds "${guards[1]}"; exec 8< $M/d/idle
            crash; excludes "${guards[@]:0:2}"; holds "${guards[2]}"
            release; flock 8; excludes "${guards[@]}"
-           exec 8<&-; : > end; wait"#,
+           exec 8<&-; printf '\n\n\n' >&6; wait"#,
     );
 }
