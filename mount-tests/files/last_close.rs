@@ -104,6 +104,24 @@ fn a_value_is_stored_if_its_close_ends_a_lazy_unmount() {
     });
 }
 
+/// A descriptor that waits in a socket holds the file, and ends without a close.
+#[test]
+fn a_held_value_from_before_a_removal_does_not_delete_a_later_one() {
+    each(|m| {
+        let mut writer = m.peer();
+        writer.run(
+            "import socket; ends = socket.socketpair()
+fd = os.open(M + '/k', os.O_WRONLY | os.O_CREAT); os.write(fd, b'old')
+socket.send_fds(ends[0], [b'.'], [fd]); os.close(fd)",
+        );
+        m.control("remove-all tenant=default wait=60s").0.unwrap();
+        m.peer().run("write(M + '/k', b'new'); read(M + '/k')");
+        writer.run("for end in ends: end.close()");
+        m.wait_for_rest();
+        assert_eq!(m.peer().text("read(M + '/k')"), "new");
+    });
+}
+
 #[test]
 fn a_value_that_a_fork_holds_does_not_replace_a_later_one() {
     each(|m| {

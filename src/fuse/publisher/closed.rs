@@ -210,8 +210,12 @@ impl ValuePublisher {
         Ok(())
     }
 
-    /// Deletes the old value of a key whose new value is lost although its close has succeeded.
+    /// Deletes the old value of a key whose new value is lost although its close has succeeded. A value that has followed
+    /// a removal is not the old one.
     pub(super) fn drop_outdated_value(&self, writing: &PendingWrite) {
+        if writing.tenant_epoch.fence.admits(writing.tenant_epoch.epoch).is_err() {
+            return;
+        }
         let at = writing.target_name();
         if let Some(old) = self.records.child(at.dir, &at.name).filter(|old| *old != writing.node) {
             self.drop_value_unless_kept(&at, old);
