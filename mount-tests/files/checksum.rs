@@ -276,6 +276,51 @@ fn a_stated_checksum_lasts_until_the_value_changes() {
 }
 
 #[test]
+fn an_open_that_changes_nothing_keeps_the_checksum() {
+    each(|m| {
+        let mut p = m.peer();
+        define_put(&mut p);
+        let changes = [
+            "os.write(fd, b'V')",
+            "os.ftruncate(fd, 2); os.ftruncate(fd, 5)",
+            "os.copy_file_range(os.open(M + '/touched', os.O_RDONLY), fd, 2, 1)",
+            "os.sendfile(fd, os.open(M + '/touched', os.O_RDONLY), 1, 2)",
+            "import mmap; rw = os.open(M + '/k', os.O_RDWR); map = mmap.mmap(rw, 5); map[0] = 1; map.close(); os.close(rw)",
+        ];
+        p.run("os.close(put('/touched'))");
+        m.wait_for_rest();
+        m.shell("touch $M/touched; at_rest $R; exec 3>> $M/touched; : >> $M/touched").ok();
+        has_its_sum(m, "touched");
+        for change in changes {
+            p.run("os.close(put('/k'))");
+            has_its_sum(m, "k");
+            p.run(&format!("fd = os.open(M + '/k', os.O_WRONLY); {change}; os.close(fd)"));
+            m.wait_for_rest();
+            assert_eq!(metadata(&m.record_of("k")).1, None, "{change}");
+        }
+    });
+}
+
+#[test]
+fn a_bit_that_flips_beside_an_idle_writer_is_not_served() {
+    each_with(summed, |m| {
+        let (mut writer, mut reader) = (m.peer(), m.peer());
+        for is_read_meanwhile in [true, false] {
+            writer.run("write(M + '/k', b'v' * 5000)");
+            has_its_sum(m, "k");
+            writer.run("fd = os.open(M + '/k', os.O_RDWR)");
+            flip(&m.record_of("k"), 4500);
+            if is_read_meanwhile {
+                assert_eq!(reader.error("read(M + '/k')"), "ENOENT");
+            }
+            writer.run("os.close(fd)");
+            m.wait_for_rest();
+            assert_eq!(reader.error("read(M + '/k')"), "ENOENT", "{is_read_meanwhile}");
+        }
+    });
+}
+
+#[test]
 fn only_a_writer_states_a_checksum_and_a_reader_gets_that_of_its_own_value() {
     each(|m| {
         let mut p = m.peer();

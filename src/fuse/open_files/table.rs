@@ -28,6 +28,7 @@ use crate::key::Tenant;
 use crate::os::descriptor_shares::{FileOpenerIdentity, OpenFileCounts};
 use crate::os::{self, process};
 use crate::store::NodeId;
+use crate::store::disk::checksum::ChecksumBeforeEdit;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::open_writes::StagedState;
@@ -158,6 +159,7 @@ pub(crate) struct Handle {
     pub(crate) edits: Option<NodeId>,
     /// The handle only writes, in place, and its quota is near. A shell would not notice an error of the close.
     pub(crate) is_short_of_room: bool,
+    pub(crate) checksum_before_edit: Option<Arc<ChecksumBeforeEdit>>,
     pub(crate) client: FileOpenerIdentity,
     /// The id of the thread that opened the file.
     pub(crate) opened_by: u32,
@@ -203,6 +205,7 @@ impl Handle {
         if self.edits.is_some() {
             self.open.note_in_place_edit();
         }
+        self.checksum_before_edit.iter().for_each(|before| before.outdate());
         self.file.file_after_write_if_may_block()
     }
 

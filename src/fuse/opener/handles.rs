@@ -12,7 +12,7 @@
 //!   the old value is tiny or still being written, if the daemon cannot see the writer's process, or through
 //!   `/proc/self/fd`. Other descriptors of such an inode, and those of a discarded value, can be affected too.
 //! - With passthrough, for a writer with O_SYNC or O_DSYNC, in a tenant that never evicts, or on a nearly full disk.
-//!   The same holds for an edit of a pinned key, and after an open with O_DIRECT under `--direct-io lenient`.
+//!   The same holds for an edit of a key with a pin or a checksum, and after an open with O_DIRECT under `--direct-io lenient`.
 //! - Without passthrough or with checksums, from Linux 6.6 on: for a writer with O_RDWR, O_APPEND or O_TMPFILE, an
 //!   edit in place, and a reader of a file that is empty, unlinked or being written. With `--uncached-writes`, this holds
 //!   for every writer.
@@ -253,6 +253,11 @@ impl FileOpener {
                 .is_err()
         };
         let is_short_of_room = !op.flags.reads() && edits.is_some_and(may_outgrow);
+        let checksum_before_edit = edits.and_then(|id| self.editor.checksum_before_edit(id));
+        if op.flags.reads() && open.backing.is_some() {
+            // A memory map can change the file unseen.
+            checksum_before_edit.iter().for_each(|before| before.outdate());
+        }
         let client = self.opens.client_of_caller(op.who);
         let opened_by = op.who.tid;
         let progress = SequentialReadDetector::default();
@@ -262,6 +267,7 @@ impl FileOpener {
             writing,
             edits,
             is_short_of_room,
+            checksum_before_edit,
             client,
             opened_by,
             progress,
@@ -306,6 +312,7 @@ impl FileOpener {
             Some(_) if handle.is_short_of_room || open.uses.cut.cause.get().is_some() => {
                 FopenFlags::FOPEN_DIRECT_IO
             }
+            Some(_) if handle.checksum_before_edit.is_some() && !flags.reads() => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) if flags.writes() && self.must_route_writes_through_daemon(open, flags) => {
                 FopenFlags::FOPEN_DIRECT_IO
             }

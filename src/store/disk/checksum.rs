@@ -2,7 +2,8 @@
 //! `--checksum on`. Otherwise a value has one only if its writer states it, as the client library does.
 //!
 //! INVARIANT: the daemon removes a record's checksum before it lets anybody edit the content. It computes none for
-//! a value that may be mapped for writing (`Content::unseen`).
+//! a value that may be mapped for writing (`Content::unseen`). The old checksum stays in memory until the first change
+//! (`ChecksumBeforeEdit`), so an open that changes nothing neither drops it nor sums damaged bytes.
 //!
 //! Data that the daemon writes sequentially is hashed as it is written (`StreamingChecksum`). Publication uses that
 //! hash if it is valid, and otherwise reads the staged file back. While a published value is still open for
@@ -21,6 +22,7 @@
 //! After an unclean stop, checksums are verified even if the new mount lacks `--checksum on`.
 //! A clean stop records which values are still unverified, so the next start needs no scan.
 //!
+//! An open for writing that changes nothing, as by touch(1), keeps the checksum, unless it has O_RDWR and FUSE passthrough.
 //! A value that is edited in place loses its checksum in these cases:
 //!
 //! - The daemon dies during the edit.
@@ -41,6 +43,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use xxhash_rust::xxh3::Xxh3;
 
@@ -158,6 +161,31 @@ impl StatedChecksum {
     /// The statement as a checksum that is current while the node's edit count is `edits`.
     pub(in crate::store) fn at_edit_count(self, edits: u64) -> ChecksumComputedWithoutLock {
         ChecksumComputedWithoutLock { value: self.value, size_bytes: self.size_bytes, edits }
+    }
+}
+
+/// The checksum that a record had when an edit began. It holds until an editor changes the value.
+#[derive(Debug)]
+pub(crate) struct ChecksumBeforeEdit {
+    checksum: StatedChecksum,
+    is_outdated: AtomicBool,
+}
+
+impl ChecksumBeforeEdit {
+    pub(in crate::store) fn new(value: u64, size_bytes: u64) -> ChecksumBeforeEdit {
+        ChecksumBeforeEdit {
+            checksum: StatedChecksum { value, size_bytes },
+            is_outdated: AtomicBool::new(false),
+        }
+    }
+
+    /// Call this before the value changes.
+    pub(crate) fn outdate(&self) {
+        self.is_outdated.store(true, Ordering::SeqCst);
+    }
+
+    pub(in crate::store) fn if_current(&self) -> Option<StatedChecksum> {
+        (!self.is_outdated.load(Ordering::SeqCst)).then_some(self.checksum)
     }
 }
 

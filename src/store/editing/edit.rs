@@ -14,7 +14,7 @@ use super::ValueEditor;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::os::{self, Attr};
-use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StatedChecksum};
+use crate::store::disk::checksum::{ChecksumBeforeEdit, ChecksumComputedWithoutLock, StatedChecksum};
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
@@ -23,11 +23,12 @@ use crate::store::record_file::{RecordLookup, key_not_found_error};
 impl ValueEditor {
     /// Opens a value to edit it in place; `None` when the key is gone. Ends with [`ValueEditor::end_edit`].
     pub(crate) fn begin_edit(&self, id: NodeId) -> Result<Option<(Arc<File>, Attr)>> {
-        self.begin_edit_for_client(id, None, true)
+        self.begin_edit_for_client(id, None, true).inspect(|_| self.outdate_checksum(id))
     }
 
     /// Opens a value for a client to edit in place, like [`ValueEditor::begin_edit`]. With `reads`, the open counts as a
-    /// cache hit if the value is unchanged at its close.
+    /// cache hit if the value is unchanged at its close. The caller must outdate [`Self::checksum_before_edit`] before
+    /// a change.
     pub(crate) fn begin_edit_for_client(
         &self,
         id: NodeId,
@@ -40,16 +41,29 @@ impl ValueEditor {
         if let Some(tenant) = evicting {
             self.meter.refuse_if_open_files_exceed_quota(tenant)?;
         }
-        let begun = self.open_and_mark_as_edited(id, opener)?;
+        let begun = self.open_and_mark_as_edited_keeping_checksum(id, opener)?;
         if let Some((_, attr)) = begun.as_ref().filter(|_| reads) {
             self.hits.note_read_write_open(id, attr.mtime);
         }
         Ok(begun)
     }
 
-    /// Flags a record as being edited and opens it for writing. Also used for a truncation by path, and for a
-    /// writer that outlived the last daemon.
-    pub(in crate::store) fn open_and_mark_as_edited(
+    /// The checksum that a value had before its present editors came, if it had one.
+    pub(crate) fn checksum_before_edit(&self, id: NodeId) -> Option<Arc<ChecksumBeforeEdit>> {
+        self.writes.checksum_before_edit(id)
+    }
+
+    pub(crate) fn outdate_checksum(&self, id: NodeId) {
+        self.checksum_before_edit(id).inspect(|before| before.outdate());
+    }
+
+    /// Begins the edit of a truncation by path, or of a writer that outlived the last daemon.
+    pub(in crate::store) fn open_and_mark_as_edited(&self, id: NodeId) -> Result<Option<(Arc<File>, Attr)>> {
+        self.open_and_mark_as_edited_keeping_checksum(id, None).inspect(|_| self.outdate_checksum(id))
+    }
+
+    /// Flags a record as being edited and opens it for writing.
+    fn open_and_mark_as_edited_keeping_checksum(
         &self,
         id: NodeId,
         opener: Option<Opener>,
@@ -76,6 +90,8 @@ impl ValueEditor {
             RecordLookup::Record(file, attr, mut record) => {
                 self.horizon.note_unsynced_edit();
                 self.writes.increment_edit_count(id);
+                let checksum = record.checksum.filter(|_| !record.editing);
+                let before = checksum.map(|value| ChecksumBeforeEdit::new(value, record.payload_bytes));
                 if !record.editing {
                     record.editing = true;
                     record.checksum = None;
@@ -95,6 +111,9 @@ impl ValueEditor {
                 }
                 let file = Arc::new(file);
                 self.meter.start_sampling_edited_value(id, &file);
+                if let Some(before) = before {
+                    self.writes.keep_checksum_before_edit(id, before);
+                }
                 Ok(Some((file, attr)))
             }
             RecordLookup::Invalid(why) => {
@@ -237,7 +256,7 @@ impl ValueEditor {
     /// edit in place for this.
     pub(crate) fn truncate(&self, id: NodeId, size_bytes: u64) -> Result<()> {
         let (file, _) = self
-            .open_and_mark_as_edited(id, None)?
+            .open_and_mark_as_edited(id)?
             .ok_or_else(|| Error::new(Kind::NotFound, "no such key any more"))?;
         let done = self
             .capacity

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::staged_state::StagedState;
 use crate::config::limits;
 use crate::error::Kind;
-use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StatedChecksum};
+use crate::store::disk::checksum::{ChecksumBeforeEdit, ChecksumComputedWithoutLock, StatedChecksum};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
 use crate::store::threads::worker::WakeSignal;
@@ -46,6 +46,7 @@ struct InPlaceEditEntry {
     closed_at: Option<Instant>,
     /// The checksum that the only editor has stated.
     stated: Option<StatedChecksum>,
+    before: Option<Arc<ChecksumBeforeEdit>>,
 }
 
 #[derive(Default)]
@@ -173,6 +174,7 @@ impl OpenWriteTable {
             lost_pin: false,
             closed_at,
             stated,
+            before: None,
         };
         let mut written = self.written.lock();
         let edited = written.edited.entry(id).or_insert_with(new);
@@ -186,6 +188,17 @@ impl OpenWriteTable {
         if let Some(edited) = self.written.lock().edited.get_mut(&id).filter(|edited| edited.editors == 1) {
             edited.stated = Some(stated);
         }
+    }
+
+    /// Keeps the checksum that the first editor has taken from the record.
+    pub(in crate::store) fn keep_checksum_before_edit(&self, id: NodeId, before: ChecksumBeforeEdit) {
+        if let Some(edited) = self.written.lock().edited.get_mut(&id) {
+            edited.before = Some(Arc::new(before));
+        }
+    }
+
+    pub(in crate::store) fn checksum_before_edit(&self, id: NodeId) -> Option<Arc<ChecksumBeforeEdit>> {
+        self.written.lock().edited.get(&id)?.before.clone()
     }
 
     /// Records that an edited value got a FLUSH (a close), so that its RELEASE will probably follow soon.
@@ -208,7 +221,7 @@ impl OpenWriteTable {
         self.written.lock().staged.remove(name);
     }
 
-    /// Removes an editor. If it was the last one, returns the checksum that it has stated.
+    /// Removes an editor. If it was the last one, returns the checksum that it has stated, or that no editor has outdated.
     pub(in crate::store) fn remove_editor(&self, id: NodeId) -> Option<ChecksumComputedWithoutLock> {
         let mut written = self.written.lock();
         let edited = written.edited.get_mut(&id)?;
@@ -216,8 +229,9 @@ impl OpenWriteTable {
         if edited.editors > 0 {
             return None;
         }
-        let stated = written.edited.remove(&id)?.stated?;
-        Some(stated.at_edit_count(self.edit_count_of(id)))
+        let edited = written.edited.remove(&id)?;
+        let known = edited.stated.or_else(|| edited.before?.if_current())?;
+        Some(known.at_edit_count(self.edit_count_of(id)))
     }
 
     /// If a value that is edited in place has failed, as by outgrowing its room, returns the kind of the error.

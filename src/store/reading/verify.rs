@@ -91,10 +91,13 @@ impl ValueReader {
             else {
                 return Ok(());
             };
+            let before_edit = self.writes.checksum_before_edit(id);
+            let expected = || record.checksum.or_else(|| Some(before_edit.as_ref()?.if_current()?.value));
             // Release the key's lock during the read. The last attempt keeps it, so that no edit can disturb the read.
             let lock = (attempt == MAX_UNLOCKED_VERIFY_ATTEMPTS).then_some(lock);
-            let is_sound = match record.checksum {
-                Some(expected) => sum_of(&file)? == expected,
+            let is_sound = match expected() {
+                // An editor may make its first change during the read.
+                Some(sum) => sum_of(&file)? == sum || expected().is_none(),
                 None => true,
             };
             if is_sound {

@@ -125,7 +125,7 @@ impl InheritedOpenFileTracker {
     ) -> Result<bool> {
         // A value does not expire while it has a writer, and the program has been one all along.
         self.index.lock().add_writers(id, 1)?;
-        let edited = self.editor.open_and_mark_as_edited(id, None);
+        let edited = self.editor.open_and_mark_as_edited(id);
         self.index.lock().add_writers(id, -1)?;
         let Some((file, _)) = edited? else { return Ok(false) };
         self.track_inherited_file(id, file, holders.clone(), InheritedFileAccessMode::ReadWrite)
