@@ -38,7 +38,7 @@ fn kill_daemon(m: &Mount) {
 }
 
 /// Runs puts of several shapes, whose first parts `lose` takes.
-fn check_puts_around(m: &Mount, lose: impl Fn(&Mount)) {
+fn check_puts_around(m: &mut Mount, lose: impl Fn(&mut Mount)) {
     write_layer(m, "forwards", 0);
     write_layer(m, "backwards", 1);
     append(m, "appended");
@@ -85,7 +85,7 @@ fn a_put_that_starts_over_right_after_a_removal_succeeds() {
 
 #[test]
 fn a_put_whose_first_part_was_evicted_is_not_published() {
-    let evict_all = |m: &Mount| {
+    let evict_all = |m: &mut Mount| {
         m.wait_for_rest();
         assert!(wait_until(Duration::from_secs(60), || {
             m.control("evict to=0").0.unwrap();
@@ -179,13 +179,67 @@ fn a_put_is_refused_however_its_first_part_came_and_its_next_part_comes() {
 }
 
 #[test]
-fn a_file_of_an_earlier_mount_is_refused_unless_a_put_starts_over() {
+fn a_put_goes_on_after_an_unmount() {
     each(|m| {
+        let keys = ["resumed", "untouched"];
+        keys.iter().for_each(|key| write_layer(m, key, 0));
+        m.remount();
+        write_layer(m, "resumed", 1);
+        assert_eq!(keys.map(|key| rename(m, key)), [Ok(()); 2]);
+        assert_eq!(fs::read(m.key("resumed")).unwrap(), [[1; PART_BYTES], [2; PART_BYTES]].concat());
+    });
+}
+
+#[test]
+fn a_file_from_before_a_restart_of_the_host_is_renamed() {
+    each(|m| {
+        let keys = ["appended", "untouched", "removed"];
+        append(m, "removed");
+        m.control("remove-all tenant=default wait=60s").0.unwrap();
+        keys[..2].iter().for_each(|key| append(m, key));
+        m.umount();
+        let saved = fs::read_to_string(m.store.join("puts")).unwrap();
+        fs::write(m.store.join("puts"), format!("another-boot{saved}")).unwrap();
+        m.mount();
+        ["appended", "removed"].iter().for_each(|key| append(m, key));
+        assert_eq!(keys.map(|key| rename(m, key)), [Ok(()); 3]);
+    });
+}
+
+#[test]
+fn a_put_that_spans_a_removal_and_an_unmount_is_not_published() {
+    each(|m| {
+        check_puts_around(m, |m| {
+            m.control("remove-all tenant=default wait=60s").0.unwrap();
+            m.remount();
+            m.remount();
+        })
+    });
+}
+
+#[test]
+fn a_put_that_spans_a_removal_and_the_death_of_the_mount_is_not_published() {
+    each_with(Builder::unsupervised, |m| {
+        check_puts_around(m, |m| {
+            m.control("remove-all tenant=default wait=60s").0.unwrap();
+            let saved = || fs::read_to_string(m.store.join("puts")).unwrap_or_default();
+            assert!(wait_until(Duration::from_secs(60), || saved().lines().count() == 5));
+            m.kill();
+            m.mount();
+        })
+    });
+}
+
+#[test]
+fn after_a_crash_a_file_that_the_list_has_missed_is_refused() {
+    each_with(Builder::unsupervised, |m| {
         let keys = ["resumed", "pinned", "restarted", "untouched"];
         keys.iter().for_each(|key| write_layer(m, key, 0));
         m.wait_for_rest();
         setxattr(m.key("pinned.tmp"), "user.fencefs.pin", b"1", XattrFlags::empty()).unwrap();
-        m.remount();
+        m.kill();
+        let _may_be_missing = fs::remove_file(m.store.join("puts"));
+        m.mount();
         fs::write(m.key("restarted.tmp"), [1; PART_BYTES]).unwrap();
         keys[..3].iter().for_each(|key| write_layer(m, key, 1));
         let refused = Err(ErrorKind::NotFound);
@@ -193,6 +247,24 @@ fn a_file_of_an_earlier_mount_is_refused_unless_a_put_starts_over() {
         let left = ["resumed.tmp", "pinned.tmp", "untouched.tmp"].map(|key| m.key(key).exists());
         assert_eq!(left, [false, true, true]);
     });
+}
+
+/// The fail point lets the timer publish the file under its temporary name during the rename.
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_refused_rename_deletes_a_file_that_is_being_published() {
+    each_with(
+        |b| b.arg("--defer-temp-files").env("FAILPOINTS", "rename.refused=sleep(300)"),
+        |m| {
+            write_layer(m, "key", 0);
+            m.control("remove-all tenant=default wait=60s").0.unwrap();
+            m.wait_for_rest();
+            write_layer(m, "key", 1);
+            assert_eq!(rename(m, "key"), Err(ErrorKind::NotFound));
+            m.wait_for_rest();
+            assert_eq!(fs::read_dir(m.key("")).unwrap().count(), 0);
+        },
+    );
 }
 
 #[test]
@@ -224,11 +296,11 @@ fn a_node_is_followed_from_its_creation_and_a_link_is_never_refused() {
 }
 
 #[test]
-fn a_plain_tenant_renames_a_file_of_an_earlier_mount() {
+fn a_plain_tenant_renames_a_file_that_is_made_anew_after_a_removal() {
     each(|m| {
         setxattr(m.key(""), "user.fencefs.writes", b"plain", XattrFlags::empty()).unwrap();
         append(m, "key");
-        m.remount();
+        m.control("remove-all tenant=default wait=60s").0.unwrap();
         append(m, "key");
         assert_eq!(rename(m, "key"), Ok(()));
     });

@@ -23,6 +23,8 @@ pub const CHECKPOINT: &str = "checkpoint";
 pub(crate) const RETENTION_DEADLINES_FILE: &str = "retentions";
 /// The files that programs have open: a hint for the next daemon.
 pub(crate) const OPEN_FILES_HINT_FILE: &str = "open-files";
+/// The unfinished puts in several opens, for the next mount.
+pub(crate) const PUTS_FILE: &str = "puts";
 /// A file with the tenants and their upper directories. A temporary store shows them while this store cannot serve.
 pub(crate) const DIRECTORY_SKELETON_FILE: &str = "outline";
 /// The keys that programs wrote or unlinked while the store was being opened. Their stored values are outdated.

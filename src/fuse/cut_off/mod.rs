@@ -144,6 +144,10 @@ impl Descriptors for WeakRevokerHandle {
         })
     }
 
+    fn changed_puts(&self, is_last: bool) -> Option<String> {
+        self.revoker.upgrade()?.inodes.changed_puts(self.connection, is_last)
+    }
+
     fn revoke(&self, holders: Vec<FuseConnectionAndInode>, done: Box<dyn FnOnce(Result<()>) + Send>) {
         let is_ours = holders.iter().all(|holder| Some(holder.connection) == self.connection);
         let Some((revoker, route)) = self.upgrade_to_revoker_and_path().filter(|_| is_ours) else {

@@ -9,6 +9,7 @@ pub(super) mod places;
 pub(super) mod postponed;
 mod put_name;
 mod puts;
+mod saved_puts;
 mod searches;
 pub(super) mod unfinished;
 pub(super) mod virtual_ino;

@@ -13,6 +13,7 @@ use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::inodes::journal::InodeNumberJournal;
 use crate::fuse::inodes::lines::InodeJournalLine;
 use crate::fuse::inodes::put_name::HashedKeyPath;
+use crate::fuse::inodes::saved_puts::SavedPuts;
 use crate::fuse::inodes::unfinished::{
     OldAndNewDirectoryPath, PutPathAndNewState, UnfinishedPutState, UnfinishedPuts,
 };
@@ -25,13 +26,14 @@ use crate::store::tree::KeyTree;
 pub(super) struct UnfinishedPutsAndRenames {
     pub(super) list: UnfinishedPuts,
     moving: Vec<(NodeId, HashedKeyPath)>,
+    pub(super) saved: SavedPuts,
 }
 
 tables!(UnfinishedPutsAndRenames { list, moving });
 
 impl UnfinishedPutsAndRenames {
     pub(super) fn new(list: UnfinishedPuts) -> Self {
-        UnfinishedPutsAndRenames { list, moving: Vec::new() }
+        UnfinishedPutsAndRenames { list, ..Self::default() }
     }
 
     pub(super) fn has_moving_directory(&self) -> bool {
@@ -143,6 +145,15 @@ impl InodeNumberMap {
             locked.puts.has_moving_directory() || self.ended_moves.load(Ordering::Acquire) != ended_moves;
         let name = if may_have_moved { locked.hashed_path_of_entry(at)? } else { name };
         Some((locked, name))
+    }
+
+    /// Lists those of `puts` whose names are not listed yet.
+    pub(super) fn add_missing_puts(&self, puts: Vec<(HashedKeyPath, UnfinishedPutState)>) {
+        let mut locked = self.lock_unfinished_puts();
+        let missing = puts.into_iter().filter(|(name, _)| !locked.puts.list.has_row(name));
+        let changes = missing.map(|(name, put)| (name, Some(put))).collect();
+        locked.apply(changes);
+        locked.make_room();
     }
 
     /// The state of the put that has this temporary file, or `None` if it is not listed.

@@ -14,8 +14,8 @@ const MAX_TRACKED_PUTS: usize = 65_536;
 /// A row weighs as much as its path has components, but at least this much.
 const MIN_ROW_WEIGHT: usize = 16;
 const MAX_TOTAL_WEIGHT: usize = MIN_ROW_WEIGHT * MAX_TRACKED_PUTS;
-/// In a crowded list, a put that has not changed for this long counts as abandoned.
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+/// A put that has not changed for this long counts as abandoned, if the list is crowded or has missed it.
+pub(in crate::fuse) const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
 /// The state of a put whose temporary file is not renamed or unlinked yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -240,6 +240,19 @@ impl UnfinishedPuts {
 
     fn has_any_lost_data(&self) -> bool {
         self.losses > 0
+    }
+
+    pub(super) fn has_row(&self, name: &HashedKeyPath) -> bool {
+        self.sequences.contains_key(name)
+    }
+
+    pub(super) fn last_sequence(&self) -> u64 {
+        self.last_sequence
+    }
+
+    /// All puts with their sequence numbers, in rising order.
+    pub(super) fn rows(&self) -> impl Iterator<Item = (u64, &HashedKeyPath, UnfinishedPutState)> {
+        self.oldest_first.iter().map(|(sequence, row)| (*sequence, &row.name, row.put))
     }
 
     pub(super) fn count(&self) -> usize {

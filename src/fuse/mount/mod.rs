@@ -271,6 +271,7 @@ impl Mount {
             )?,
             None => InodeNumberMap::new(&store, top),
         };
+        inodes.add_saved_puts(&store.survivors().read_saved_puts(), identity);
         let fs = Fs::new(removals, settings, inodes, loops)?;
         if allows_idmap {
             fs.idmap.allow();

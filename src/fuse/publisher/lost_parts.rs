@@ -8,18 +8,18 @@
 //! - The file was created while its name was still listed. A removal, a crash, a stand-in, an eviction or an expiry
 //!   has then taken the earlier file.
 //! - An open of the file for writing has ended with a failed close, or with its daemon.
-//! - The file is not listed, as after an unmount, or was not listed when a writer opened it.
+//! - The file is not listed, and the daemon started after a crash less than ten minutes ago. That also counts if
+//!   it was so when a writer opened the file.
 //!
 //! A writer that opens the file with O_TRUNC discards the earlier parts itself, and begins a new put.
 //!
 //! A refused rename fails with ENOENT and deletes the temporary file, so the next put under that name succeeds.
 //! The file stays if it is not listed or is pinned, or if its tenant never evicts. A program can then read, copy or
-//! unlink it, but its rename fails until it is replaced.
+//! unlink it.
 //!
-//! The list has only digests of paths, in memory, and these follow the rename of a directory. It lasts through
-//! reloads, take-overs and restarts by the supervisor, but not through an unmount, or the death of both the daemon and
-//! its supervisor. If a crash interrupts a directory's rename, its puts count under both paths, so one sound put may be
-//! refused.
+//! The list has only digests of paths, and these follow the rename of a directory. It lasts until the host restarts,
+//! also through an unmount. A crash that ends the mount loses the changes of the last two seconds. If a crash interrupts
+//! a directory's rename, its puts count under both paths, so one sound put may be refused.
 //!
 //! The list holds 65,536 files, or fewer if they are more than 14 directories deep. Only the tenant that has most of
 //! them loses any, so each tenant can rely on an equal share. Once the list is half full, it forgets that tenant's
@@ -29,7 +29,7 @@
 use super::ValuePublisher;
 use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::inodes::unfinished::UnfinishedPutState;
+use crate::fuse::inodes::unfinished::{LONGEST_PAUSE, UnfinishedPutState};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::state::WriteState;
 use crate::fuse::writes::{EntryName, OpenFileFlags};
@@ -39,6 +39,15 @@ use crate::store::NodeId;
 impl ValuePublisher {
     fn is_tracked(&self, at: &EntryName) -> bool {
         is_temporary_name(&at.name) && !self.tree.is_plain(at.dir)
+    }
+
+    /// The state of a temporary file that is not listed. Only a crash can have cost the list a put that is under way.
+    fn state_if_unlisted(&self) -> UnfinishedPutState {
+        match self.run_state.started_after_crash() && self.run_state.time_since_store_ready() < LONGEST_PAUSE
+        {
+            true => UnfinishedPutState::UNKNOWN,
+            false => UnfinishedPutState::WHOLE_AND_CLOSED,
+        }
     }
 
     fn update_unfinished_put(
@@ -86,7 +95,7 @@ impl ValuePublisher {
     /// Notes an open that edits a published temporary file, which an earlier mount may have left.
     pub(crate) fn note_temp_file_reopened(&self, id: NodeId) {
         if let Ok((dir, name)) = self.tree.parent_and_name(id) {
-            let reopen = |put: Option<_>| Some(put.unwrap_or(UnfinishedPutState::UNKNOWN).after_reopen());
+            let reopen = |put: Option<_>| Some(put.unwrap_or(self.state_if_unlisted()).after_reopen());
             self.update_unfinished_put(&EntryName::new(dir, name), reopen);
         }
     }
@@ -124,7 +133,7 @@ impl ValuePublisher {
             return Ok(());
         }
         let put = self.inodes.unfinished_put(at);
-        if put.is_some_and(|put| !put.may_lack_part) {
+        if !put.unwrap_or(self.state_if_unlisted()).may_lack_part {
             return Ok(());
         }
         require_blocking_allowed("a temporary file that may lack a part")?;
@@ -136,10 +145,12 @@ impl ValuePublisher {
         if put.is_none() || self.records.keeps_closed_values(id) || self.records.is_pinned(id) {
             return Err(Error::new(Kind::NotFound, why));
         }
-        if published.is_some() {
+        stall!("rename.refused");
+        // The timer may have published `own` meanwhile, so the name is looked up again.
+        self.writes.staged_under_name(at.dir, &*at.name).iter().for_each(|writing| self.discard(writing));
+        if self.records.child(at.dir, &at.name).is_some() {
             self.namespace.unlink(at.dir, &at.name)?;
         }
-        self.writes.staged_under_name(at.dir, &*at.name).iter().for_each(|writing| self.discard(writing));
         self.stop_tracking_temp_file(at);
         self.cache.invalidate_listing(at.dir);
         self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);

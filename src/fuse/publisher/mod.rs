@@ -28,6 +28,7 @@ use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::editing::ValueEditor;
 use crate::store::namespace::NamespaceEditor;
 use crate::store::records::Records;
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
@@ -51,6 +52,7 @@ pub(super) struct ValuePublisher {
     disk: Arc<Disk>,
     horizon: Arc<LastSyncTracker>,
     counters: Arc<SharedCounters>,
+    run_state: Arc<StartupRecoveryState>,
     store_settings: Arc<StoreSettings>,
 }
 
@@ -85,6 +87,7 @@ impl ValuePublisher {
             disk: Arc::clone(store.disk()),
             horizon: Arc::clone(store.last_sync_tracker()),
             counters: Arc::clone(store.shared_counters()),
+            run_state: Arc::clone(store.run_state()),
             store_settings: Arc::clone(store.shared_settings()),
         })
     }

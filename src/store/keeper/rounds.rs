@@ -59,6 +59,7 @@ impl BackgroundKeeper {
                 keeper.disk.delete_idle_precreated_files(false);
                 keeper.recovery.save_eviction_order_if_due();
                 keeper.survivors.poll_open_files_when_due();
+                keeper.survivors.save_puts_when_due();
                 keeper.verify_idle_tenants_when_due();
                 let poll =
                     if keeper.writes.has_recent_writes() { limits::STAGED_POLL } else { limits::IDLE_POLL };

@@ -63,6 +63,7 @@ impl Lifecycle {
         self.stop_periodic_threads();
         self.disk.delete_idle_precreated_files(true);
         self.survivors.stop_polling_open_files();
+        self.survivors.save_puts_at_stop();
         self.disk_check.delete_values_with_write_errors()?;
         self.mover
             .advance_all_directory_renames(crate::config::limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());

@@ -4,5 +4,5 @@ pub(super) mod copied;
 mod ledger_file;
 mod permissions;
 pub(super) mod root_file;
-pub(super) mod run_state;
+pub(crate) mod run_state;
 pub(crate) mod store_root;

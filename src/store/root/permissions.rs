@@ -9,7 +9,7 @@ use crate::os::{self, Attr, Dir};
 use crate::printable::shell_word;
 
 /// The files in the store's root that a start trusts.
-const TRUSTED_ROOT_FILES: [&str; 11] = [
+const TRUSTED_ROOT_FILES: [&str; 12] = [
     layout::SUPERBLOCK,
     layout::LEDGER,
     layout::LOCK,
@@ -19,6 +19,7 @@ const TRUSTED_ROOT_FILES: [&str; 11] = [
     layout::RETENTION_DEADLINES_FILE,
     layout::ATTACHED,
     layout::OPEN_FILES_HINT_FILE,
+    layout::PUTS_FILE,
     layout::DIRECTORY_SKELETON_FILE,
     layout::SUPERSEDED_KEYS_FILE,
 ];

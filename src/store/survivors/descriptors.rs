@@ -36,6 +36,9 @@ pub(crate) trait Descriptors: Send + Sync {
     /// The FUSE inode of a node. `None` if the FUSE connection ends with this daemon.
     fn holder(&self, id: NodeId) -> Option<FuseConnectionAndInode>;
 
+    /// The text for the file `puts`, if it has changed since the last call. `is_last` says that the mount is ending.
+    fn changed_puts(&self, is_last: bool) -> Option<String>;
+
     /// Makes every read and write through these inodes fail, and then calls `done`.
     fn revoke(&self, holders: Vec<FuseConnectionAndInode>, done: Box<dyn FnOnce(Result<()>) + Send>);
 }

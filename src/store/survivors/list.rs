@@ -95,9 +95,10 @@ impl InheritedOpenFileTracker {
         list.filter(|list| Some(&list.data) == data.as_ref()).unwrap_or_default()
     }
 
-    /// Remembers which files the mount has open, before the mount ends and drops its tables of them.
+    /// Remembers the mount's open files and unfinished puts, before the mount ends and drops its tables of them.
     pub(crate) fn snapshot_open_files_at_mount_end(&self) {
         *self.listing.at_end.lock() = Some(self.files_open_in_mount());
+        self.fetch_puts(true);
     }
 
     fn files_open_in_mount(&self) -> Arc<[FileOpenInMount]> {

@@ -48,6 +48,7 @@ mod adopted;
 pub(crate) mod descriptors;
 pub(super) mod find;
 mod list;
+mod puts;
 
 use std::sync::Arc;
 
@@ -76,6 +77,7 @@ pub(crate) struct InheritedOpenFileTracker {
     by_node: Mutex<HashMap<NodeId, Arc<adopted::InheritedOpenFile>>>,
     mount: Mutex<Option<Arc<dyn descriptors::Descriptors>>>,
     listing: list::OpenFilePollState,
+    puts: puts::PutSaver,
     /// The device of the data directory.
     device: u64,
     editor: Arc<ValueEditor>,
@@ -109,6 +111,7 @@ impl InheritedOpenFileTracker {
             by_node: Mutex::default(),
             mount: Mutex::default(),
             listing: list::OpenFilePollState::new(),
+            puts: puts::PutSaver::new(),
             device: base.disk.data_dir().attr()?.dev,
             editor: Arc::clone(editor),
             attributes: Arc::clone(attributes),

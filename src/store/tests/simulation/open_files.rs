@@ -85,6 +85,10 @@ impl Descriptors for Mutex<Mount> {
         Some(self.lock().holder(id))
     }
 
+    fn changed_puts(&self, _: bool) -> Option<String> {
+        None
+    }
+
     fn revoke(&self, holders: Vec<FuseConnectionAndInode>, done: Box<dyn FnOnce(Result<()>) + Send>) {
         self.lock().revoked.extend(holders);
         done(Ok(()));
