@@ -126,6 +126,22 @@ assert end == [0] or os.WTERMSIG(end[0]) == 7, end",
 
 /// Length is not space: a sparse value of any length fits by what it occupies.
 #[test]
+fn a_hole_that_an_edit_leaves_counts_for_nothing() {
+    crate::harness::each_with(
+        |b| b.size("8MiB"),
+        |m| {
+            let mut p = m.peer();
+            for flags in ["os.O_RDWR", "os.O_WRONLY"] {
+                p.run(&format!("write(M + '/k', b'head'); fd = os.open(M + '/k', {flags})"));
+                p.run("os.pwrite(fd, b'tail', 1 << 30); os.close(fd)");
+                assert_eq!(p.text("os.pread(os.open(M + '/k', os.O_RDONLY), 4, 1 << 30)"), "tail", "{flags}");
+                p.run("os.unlink(M + '/k')");
+            }
+        },
+    );
+}
+
+#[test]
 fn a_sparse_value_counts_what_it_occupies() {
     run_away(
         "path = D + '/sparse'

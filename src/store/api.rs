@@ -584,7 +584,7 @@ impl Store {
     /// Checks that there is room for a value that is edited in place to grow to offset `end`. If there is no room, the
     /// call fails, and a value that would outgrow the quota is evicted.
     pub fn room_to_edit(&self, id: NodeId, file: &File, end: u64) -> Result<()> {
-        self.capacity.check_edit_growth_or_evict_value(id, file, end, false)
+        self.capacity.check_edit_growth_or_evict_value(id, file, 0..end, false)
     }
 
     /// Checks that a value has survived being edited in place. If an edit made the value outgrow the quota, evicts the

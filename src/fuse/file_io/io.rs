@@ -198,9 +198,9 @@ impl FileIo {
             (Some(id), _) => {
                 let end = at.saturating_add(bytes);
                 if handle.is_short_of_room {
-                    self.capacity.require_edited_size_within_quota(id, end)?;
+                    self.capacity.require_edit_within_quota(id, file, at..end)?;
                 }
-                self.capacity.grant_and_check_edit_growth(id, file, end)
+                self.capacity.grant_and_check_edit_growth(id, file, at..end)
             }
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;
