@@ -155,19 +155,47 @@ fn a_removal_revokes_a_pool_from_before_a_crash() {
         return;
     }
     crate::host::on_a_host(&format!(
-        r#"$F mount $S $R --supervise; R=$R S=$S python3 <<'PY'
+        r#"$F mount $S $R --supervise; echo old > $M/edited; R=$R S=$S python3 <<'PY'
 import errno, json, os
 R = os.environ['R']
 {POOLS}
-fd = pool('default/pool', os.O_CREAT | os.O_EXCL)
+pools = [pool('default/pool', os.O_CREAT | os.O_EXCL), pool('default/edited', 0)]
 os.kill(int(open(os.environ['S'] + '/lock').read()), 9)
 assert os.system('for try in 1 2; do echo remove-all tenant=default wait=60s > $R/.fencefs/control && exit; done') == 0
-try: found = os.pread(fd, 5, 0)
-except OSError as e: found = e.errno
-assert found == (errno.EIO if json.load(open(R + '/.fencefs/status'))['passthrough'] else errno.ESTALE), found
+for fd in pools:
+    try: found = os.pread(fd, 5, 0)
+    except OSError as e: found = e.errno
+    assert found == (errno.EIO if json.load(open(R + '/.fencefs/status'))['passthrough'] else errno.ESTALE), (fd, found)
 PY
            $F umount $R"#
     ));
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_removal_that_a_start_completes_before_it_serves_revokes_a_pool() {
+    use crate::barrier::Barrier;
+    if !crate::machine::can_hand_over() {
+        return;
+    }
+    each_with(
+        |b| b.barriers().arg("--supervise"),
+        |m| {
+            let mut a = m.peer();
+            a.run(POOLS);
+            a.run("fd = pool('default/pool', os.O_CREAT | os.O_EXCL)");
+            let draining = Barrier::at(m, "removal.drain");
+            m.control("remove-all tenant=default").0.unwrap();
+            let _draining = draining.hold_first();
+            let [mounting, verifying] = ["mount.revoker", "removal.verify"].map(|step| Barrier::at(m, step));
+            rustix::process::kill_process(m.pid(), rustix::process::Signal::KILL).unwrap();
+            let mounting = mounting.hold_first();
+            drop(verifying.hold_first());
+            drop(mounting);
+            a.run("def is_readable():\n    try: return bool(os.pread(fd, 5, 0))\n    except OSError: return False");
+            assert!(wait_until(PATIENCE, || a.run("is_readable()") == false));
+        },
+    );
 }
 
 const POOLS: &str = "def pool(name, flags):

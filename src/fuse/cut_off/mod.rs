@@ -101,9 +101,17 @@ pub(super) fn register_revoker_with_store(
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
     revoker.survivors.set_mount_descriptors(mount.clone());
     let of_removals = Arc::clone(&mount);
-    revoker
+    let cleared = revoker
         .removing
         .set_revoke_writers_callback(Arc::new(move |tenants| of_removals.revoke_writers(tenants)));
+    if !cleared.is_empty() {
+        let mount = Arc::clone(&mount);
+        revoker.aliases.pool.run(move || {
+            if let Err(e) = mount.revoke_inherited_writers(&cleared) {
+                log::warn!("a program may still read a file that a removal has deleted: {e}");
+            }
+        });
+    }
     revoker.watch.set_disable_descriptors_callback(Arc::new(move |id, state, is_room_needed| {
         let means = if is_room_needed {
             DescriptorDisablingMethod::Revoke

@@ -15,6 +15,7 @@ use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::open_files::table::Handle;
 use crate::key::Tenant;
 use crate::os;
+use crate::store::survivors::descriptors::FuseConnectionAndInode;
 
 /// How long one attempt at a removal waits for one file. A failed attempt is repeated.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,7 +28,20 @@ impl WeakRevokerHandle {
                 self.run_in_time(move |revoker, route| revoker.revoke_handle(&handle, route))?;
             }
         }
-        for (file, holders) in revoker.survivors.readable_written_files(tenants) {
+        self.revoke_inherited_writers(tenants)
+    }
+
+    /// Revokes the files that were opened under an earlier daemon.
+    pub(super) fn revoke_inherited_writers(&self, tenants: &[Tenant]) -> Result<()> {
+        let Some(revoker) = self.revoker.upgrade() else { return Ok(()) };
+        // The store's list of open files lacks one that was opened just before a crash, but the journal has its inode.
+        let adopted_holder = |id| {
+            Some(FuseConnectionAndInode {
+                connection: self.connection?,
+                inode: revoker.inodes.adopted_file_number(id)?,
+            })
+        };
+        for (file, holders) in revoker.survivors.readable_written_files(tenants, adopted_holder) {
             // The descriptors of an earlier mount are out of reach.
             if holders.iter().all(|holder| Some(holder.connection) == self.connection) {
                 let inodes = holders.iter().map(|holder| INodeNo(holder.inode)).collect();

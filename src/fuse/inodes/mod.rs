@@ -138,6 +138,11 @@ impl InodeNumberMap {
         self.incarnation != Incarnation::default()
     }
 
+    /// The number under which programs opened a file before this daemon started.
+    pub(super) fn adopted_file_number(&self, id: NodeId) -> Option<u64> {
+        self.adopted_files.get()?.numbers.get(&id).copied()
+    }
+
     pub(super) fn inherited(&self) -> &InheritedInodes {
         &self.inherited
     }
@@ -176,7 +181,7 @@ impl InodeNumberMap {
         INodeNo(
             self.inherited
                 .inherited_number_of(id)
-                .or_else(|| self.adopted_files.get()?.numbers.get(&id).copied())
+                .or_else(|| self.adopted_file_number(id))
                 .unwrap_or_else(|| self.incarnation.tag_inode_or_handle_number(id.0)),
         )
     }

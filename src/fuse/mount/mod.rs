@@ -340,6 +340,7 @@ impl Mount {
             backings.release_earlier_daemons_backing_files(first)?;
         }
         store_events::start_forwarding_store_events(&mount.fs.cache, &mount.fs.workers, for_events)?;
+        stall!("mount.revoker");
         cut_off::register_revoker_with_store(&mount.fs.revoker, mountpoint, &device, identity);
         event_loops::start_checking_for_free_loop(
             &mount.fs.event_loops,

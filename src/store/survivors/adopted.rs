@@ -96,13 +96,20 @@ impl InheritedOpenFileTracker {
     pub(crate) fn readable_written_files(
         &self,
         tenants: &[Tenant],
+        adopted_holder: impl Fn(NodeId) -> Option<FuseConnectionAndInode>,
     ) -> Vec<(Arc<File>, Vec<FuseConnectionAndInode>)> {
         let mut files = Vec::new();
         for (id, survivor) in self.all() {
             let is_of = self.index.lock().tenant_of(id).is_ok_and(|it| tenants.contains(&it.home.tenant));
-            if is_of && survivor.is_written && !self.is_unreadable(id) && !survivor.holders.has_unknown {
-                files.push((Arc::clone(&survivor.file), survivor.holders.known.iter().copied().collect()));
+            if !is_of || !survivor.is_written || self.is_unreadable(id) {
+                continue;
             }
+            let mut holders = survivor.holders.known.clone();
+            if survivor.holders.has_unknown {
+                let Some(adopted) = adopted_holder(id) else { continue };
+                holders.insert(adopted);
+            }
+            files.push((Arc::clone(&survivor.file), holders.into_iter().collect()));
         }
         files
     }
