@@ -64,6 +64,31 @@ for number in range(2200): os.path.exists(f'$R/flooded/{number:01000}')"
 }
 
 #[test]
+fn a_retention_and_a_directory_made_on_demand_bring_nothing_back_and_no_pin_is_denied() {
+    without_drive(
+        r#"bare; mkdir $M/{pins,revision}; echo old > $M/retained; setfattr -n user.fencefs.retain -v 3000 $M/retained
+           python3 -c "import os
+def put(key): os.makedirs(os.path.dirname(key), exist_ok=True); open(key, 'w').write('old')
+for number in range(300): put(f'$M/revision/first/{number}/key')
+put('$M/revision/model/ab/cd/key')
+for number in range(4100): open(f'$M/pins/{number}', 'w').close(); os.setxattr(f'$M/pins/{number}', 'user.fencefs.pin', b'1')"
+           echo pinned > $M/pins/last; $F pin $M/pins/last
+           sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive
+           rm -rf $M/retained $M/revision/model; fails 1 'No such device' rm -f $M/pins/{0,4099,last}; [ $(wc -l < said) = 3 ]
+           mount -o loop img disk; is_back; [ "$(echo $(ls $M) $(ls $M/revision))" = 'pins revision first' ]; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_tenant_that_a_script_has_missed_after_a_boot_returns_empty() {
+    without_drive(
+        r#"bare; mkdir -p $R/{missed,made,unasked}/model; echo old | tee $R/{missed,made,unasked}/model/key; $F umount $R; umount disk
+           bare; rm -rf $R/missed/model; mkdir $R/made; mount -o loop img disk; is_back
+           [ "$(echo $(find $R -type f -printf '%P\n' | sort))" = 'made/model/key unasked/model/key' ]; $F umount $R"#,
+    );
+}
+
+#[test]
 fn a_drive_that_returns_after_a_spare_one_has_only_what_it_must_keep() {
     without_drive(
         r#"swap_to() { sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive; mount -o loop $1 disk; is_back; }

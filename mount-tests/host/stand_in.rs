@@ -22,6 +22,11 @@ fn calls_without_a_drive_agree_with_the_model() {
 }
 
 #[test]
+fn calls_on_a_spare_drive_agree_with_the_model() {
+    agrees_with_the_model("swapped_drive");
+}
+
+#[test]
 fn a_fleets_removal_takes_a_stand_ins_values_and_leaves_its_directories() {
     let Some(cluster) = Cluster::start(1) else { return };
     let script = r#"mkdir other; $F mount disk/other other $fleet; start $fleet; becomes ready; put $M/old; crash
@@ -86,7 +91,7 @@ fn a_volume_outlasts_a_guessed_mode_and_a_made_up_owner_is_not_carried() {
 fn the_scan_of_a_returning_drive_trusts_nothing_from_the_time_without_it() {
     with_slow_store(
         r#"options="--require-drive $W/disk --serve-without-drive"; start $options; becomes ready
-           echo old > $M/key; $F pin --for 1h $M/key; install -d -m 700 -o 2000 $R/team; mkdir $R/team/model
+           echo old > $M/key; $F pin $M/key; install -d -m 700 -o 2000 $R/team; mkdir $R/team/model
            echo private > $R/team/model/key; $F umount $R; umount disk; mkfifo go
            start $options; becomes disk_failed; echo lost > $M/key; mkdir -p $R/team/model
            setpriv --bounding-set -all --inh-caps -all sh -c "cd $R/team/model; echo >&5; read _ < $W/go; cat key" > seen & confined=$!

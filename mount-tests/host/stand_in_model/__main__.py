@@ -64,6 +64,22 @@ def blank_drive(tenants: list[Tenant]) -> contextlib.AbstractContextManager[None
     return without_drive(tenants, is_blank=True)
 
 
+@contextlib.contextmanager
+def swapped_drive(tenants: list[Tenant]) -> Iterator[None]:
+    """The calls go to a spare drive, and then the first drive returns."""
+    first = node.drives
+    node.lose_drive()
+    node.attach(is_blank=True)
+    node.becomes("ready")
+    for tenant in tenants:
+        tenant.note_spare_drive()
+    yield
+    node.lose_drive()
+    node.attach_earlier(first)
+    for tenant in tenants:
+        tenant.note_first_drive()
+
+
 def boot_before_drive(tenants: list[Tenant]) -> contextlib.AbstractContextManager[None]:
     node.stop()
     node.detach()

@@ -55,7 +55,10 @@ class Node:
 
     def attach(self, is_blank: bool) -> None:
         self.drives += is_blank
-        source = self.top / "disk" / str(self.drives)
+        self.attach_earlier(self.drives)
+
+    def attach_earlier(self, number: int) -> None:
+        source = self.top / "disk" / str(number)
         source.mkdir(exist_ok=True, mode=0o755)
         run("mount", "--bind", source, self.drive)
 

@@ -115,6 +115,7 @@ class Tenant:
 
     def note_removal(self, epoch: int) -> None:
         self.keys = {key: Key() for key in KEYS}
+        self.on_drive = {}
         self.epoch = epoch
         self.is_unknown = True
         self.has_unasked = False
@@ -123,7 +124,7 @@ class Tenant:
         """A call has reported that the key's stored value is absent or replaced."""
         if not self.lacks_drive or name not in self.on_drive:
             return
-        # Without its drive, the stand-in knows no retention, and after a boot no pin either.
+        # After a boot without its drive, the stand-in knows no pin.
         self.require("a pinned key is denied", self.is_unknown or name != "open/pinned")
         if not self.on_drive[name].is_kept:
             del self.on_drive[name]
@@ -132,6 +133,8 @@ class Tenant:
         self.lacks_drive = True
         if not self.never_evicts:
             self.on_drive = self.keys
+            # A retention does not protect a key that a call asks for without the drive.
+            self.on_drive["open/retained"].is_kept = False
             self.keys = {key: Key() for key in KEYS}
 
     def note_drive(self, is_blank: bool) -> None:
@@ -143,6 +146,18 @@ class Tenant:
             elif not is_blank and name in self.on_drive and not key.is_kept:
                 stored = self.on_drive[name]
                 self.keys[name] = stored if stored.is_kept else Key(stored.contents | key.contents)
+
+    def note_spare_drive(self) -> None:
+        self.on_drive = {name: key for name, key in self.keys.items() if self.never_evicts or name == "open/pinned"}
+        self.keys = {key: Key() for key in KEYS}
+        self.has_unasked = False
+
+    def note_first_drive(self) -> None:
+        """The drive has only what it must keep, and nothing if the tenant was cleared meanwhile."""
+        self.keys = {key: self.on_drive.get(key, Key()) for key in KEYS}
+        self.promises = {}
+        if not self.never_evicts or not self.on_drive:
+            self.promises["a value is back with its drive"] = lambda: not (self.top / "open/unasked").exists()
 
     def make_calls(self, calls: list[str]) -> None:
         for call in calls:

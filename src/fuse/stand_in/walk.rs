@@ -10,13 +10,14 @@ use fuser::{Errno, INodeNo};
 use super::absence::Claim;
 use super::{RequestTarget, StandInRequestFilter, StandInRequestVerdict};
 use crate::control::stand_in::{RequestKind, RequestTargetKind};
+use crate::error::Result;
 use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
 use crate::fuse::reply::errno;
-use crate::key::RecordKind;
+use crate::key::{RecordKind, Tenant};
 use crate::os::calling_thread::{self, PathWalk, PathWalkPurpose};
 use crate::store::stand_in::absent::Absence;
-use crate::store::{NodeId, UserAndGroups};
+use crate::store::{NodeId, ROOT, UserAndGroups};
 
 impl StandInRequestFilter {
     /// Calls `serve` for a LOOKUP of `name` in `ino`, or for a GETATTR of `ino`, if the request may be served.
@@ -82,6 +83,9 @@ impl StandInRequestFilter {
         }
         let subject = self.classify_request_target(who, about);
         if !is_opening && subject != RequestTargetKind::Unseen {
+            if let Err(e) = self.note_missed_tenant(who, about) {
+                return StandInRequestVerdict::Fail(errno(&e));
+            }
             return self.verdict(who, asked, about, subject, None);
         }
         let walk = calling_thread::path_walk(who.tid);
@@ -95,6 +99,19 @@ impl StandInRequestFilter {
                 self.verdict_for_miss(who, name, &walk)
             }
             _ => self.verdict(who, asked, about, subject, None),
+        }
+    }
+
+    /// Notes the LOOKUP of a tenant that only the missing drive may know, unless the caller is about to make it.
+    fn note_missed_tenant(&self, who: Caller, about: RequestTarget<'_>) -> Result<()> {
+        let RequestTarget::Name(name) = about else { return Ok(()) };
+        let is_missed = self.inodes.node(name.parent).is_ok_and(|dir| dir == ROOT)
+            && self.records.child(ROOT, &name.name).is_none()
+            && !self.inodes.is_reserved_name(ROOT, &name.name);
+        let Some(tenant) = Tenant::new(&name.name).ok().filter(|_| is_missed) else { return Ok(()) };
+        match calling_thread::path_walk(who.tid).purpose {
+            PathWalkPurpose::MakeDirectory => Ok(()),
+            _ => self.stand_in_state.note_tenant_absent(&tenant),
         }
     }
 

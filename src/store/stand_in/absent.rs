@@ -9,12 +9,14 @@ use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
 use crate::key::{Key, Tenant};
 use crate::percent::{decode, encode};
 
 /// The most bytes in a tenant's file, which are about 20,000 keys of an engine. Beyond that, all its keys count as absent.
 const MAX_LIST_BYTES: u64 = 2 << 20;
+/// The most tenants whose own names count as absent. Each takes a page of memory, and any user can ask for one.
+const MAX_ABSENT_TENANTS: usize = 1024;
 /// The line that stands for all keys of a tenant.
 const ALL_KEYS_LINE: &str = "\nD;\n";
 
@@ -119,21 +121,35 @@ impl AbsentNames {
         Ok(AbsentNames { dir, tenants })
     }
 
+    /// Notes that a program is about to be told that a tenant is absent. If this fails, it must not be told.
+    pub(super) fn note_tenant(&mut self, tenant: &Tenant) -> Result<()> {
+        let absent = self.tenants.values().filter(|names| names.has_all_values()).count();
+        if absent >= MAX_ABSENT_TENANTS && !self.tenants.contains_key(tenant) {
+            let why = "the stand-in has been asked for too many tenants that it lacks";
+            return Err(Error::new(Kind::Coordinator(libc::ENODEV), why));
+        }
+        self.note_path(tenant, b"", Absence::Deleted)
+    }
+
     /// Notes what a program is about to be told. If this fails, it must not be told.
     pub(in crate::store) fn note(&mut self, tenant: &Tenant, key: &Key, absence: Absence) -> Result<()> {
+        self.note_path(tenant, key.as_bytes(), absence)
+    }
+
+    fn note_path(&mut self, tenant: &Tenant, key: &[u8], absence: Absence) -> Result<()> {
         let names = self.tenants.entry(tenant.clone()).or_default();
-        if names.has_all_values() || names.has(key.as_bytes(), absence) {
+        if names.has_all_values() || names.has(key, absence) {
             return Ok(());
         }
         let failed = |e| Error::os("the stand-in cannot note that a name is absent", e);
         std::fs::create_dir_all(&self.dir).map_err(failed)?;
         let path = self.dir.join(tenant.as_str());
         let file = File::options().write(true).create(true).truncate(false).open(path).map_err(failed)?;
-        let line = format!("\n{}{};", absence.letter(), encode(key.as_bytes()));
+        let line = format!("\n{}{};", absence.letter(), encode(key));
         let end = names.file_bytes + line.len() as u64;
         if end <= MAX_LIST_BYTES && file.write_all_at(line.as_bytes(), names.file_bytes).is_ok() {
             names.file_bytes = end;
-            names.insert(key.as_bytes(), absence);
+            names.insert(key, absence);
             return Ok(());
         }
         // This write needs no new page, so it works in a full tmpfs too.

@@ -1,4 +1,4 @@
-//! Before a store serves again, it evicts what programs were told is absent. It never evicts a protected value.
+//! Before a store serves again, it evicts what programs were told is absent. It never evicts a pinned value.
 
 use super::StandInTransfer;
 use super::absent::{Absence, AbsentNames, TenantNames};
@@ -147,7 +147,7 @@ impl Dropper<'_> {
     }
 
     fn drop_value(&mut self, id: NodeId) -> Result<()> {
-        if self.store.is_unevictable(id) {
+        if self.store.records.is_pinned(id) {
             return Ok(());
         }
         let (dir, name) = self.store.tree.parent_and_name(id)?;

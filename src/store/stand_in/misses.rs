@@ -44,6 +44,10 @@ impl StandInTransfer {
         self.absent.lock().note(tenant, key, absence)
     }
 
+    pub(crate) fn note_tenant_absent(&self, tenant: &Tenant) -> Result<()> {
+        self.absent.lock().note_tenant(tenant)
+    }
+
     /// Whether the store that is being opened has nothing to drop. Most of an engine's misses need no note for that reason.
     fn real_store_lacks(&self, dir: NodeId, key: &Key, absence: Absence) -> bool {
         let Some(opening) = self.disk.health().opening.get() else { return false };

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::StandInTransfer;
 use super::directory_settings::{DirectorySettings, TenantPart};
@@ -25,9 +26,6 @@ use crate::store::tenants::tenant_limits::TenantLimits;
 /// The most directories below the tenants that are recreated in a stand-in store. Clients wait while they are made.
 const MAX_DIRECTORIES_IN_STORE_SUMMARY: usize = 4096;
 
-/// The most pinned keys of one tenant that an outline names.
-const MAX_PINS_PER_TENANT: usize = 4096;
-
 /// No tenant can have this name.
 const DELETED_TENANTS: &str = "*";
 
@@ -44,9 +42,9 @@ pub(crate) struct StoreDirectoryOutline {
     baseline: Baseline,
     /// The quota set at run time, with the `--size` that it overrides. It lasts only as long as the mount.
     mount_quota: String,
-    /// The pinned keys, each as its tenant, a slash and its encoding. They are not saved in the store.
+    /// The digests of the pinned keys, and of the directories above them. They are not saved in the store.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pins: BTreeSet<String>,
+    pins: BTreeSet<u64>,
     /// For each name in `removals` that was cleared while this mount lived, the IDs of the stores that have had that
     /// removal. [`DELETED_TENANTS`] stands for those that the baseline has replaced. It is not saved in the store.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -76,11 +74,7 @@ impl StoreDirectoryOutline {
     }
 
     pub(super) fn has_pin_at_or_below(&self, tenant: &Tenant, key: &Key) -> bool {
-        let name = pin_name(tenant, key);
-        let slash = if key.as_bytes().is_empty() { String::new() } else { encode(b"/") };
-        let below = format!("{name}{slash}");
-        let next = self.pins.range(below.clone()..).next();
-        self.pins.contains(&name) || next.is_some_and(|pin| pin.starts_with(&below))
+        self.pins.contains(&pin_digest(tenant, key.as_bytes()))
     }
 
     /// The removals that the store had applied or accepted.
@@ -228,8 +222,8 @@ impl StoreDirectoryOutline {
     }
 }
 
-fn pin_name(tenant: &Tenant, key: &Key) -> String {
-    format!("{tenant}/{}", encode(key.as_bytes()))
+fn pin_digest(tenant: &Tenant, path: &[u8]) -> u64 {
+    xxh3_64_with_seed(path, xxh3_64(tenant.as_str().as_bytes()))
 }
 
 impl StandInTransfer {
@@ -280,19 +274,16 @@ impl StandInTransfer {
         outline
     }
 
-    fn pinned_keys(&self) -> BTreeSet<String> {
+    fn pinned_keys(&self) -> BTreeSet<u64> {
         let mut pins = BTreeSet::new();
         if self.index.lock().pinned_bytes == 0 {
             return pins;
         }
-        let mut counts: HashMap<Tenant, usize> = HashMap::new();
         for id in self.index.nodes_where(|node| node.pinned).filter(|id| self.records.is_pinned(*id)) {
             let Ok((home, place)) = self.records.tenant_epoch_and_record_path(id) else { continue };
-            let count = counts.entry(home.tenant.clone()).or_default();
-            if *count < MAX_PINS_PER_TENANT {
-                *count += 1;
-                pins.insert(pin_name(&home.tenant, &place.key));
-            }
+            let key = place.key.as_bytes();
+            let ends = (0..=key.len()).filter(|at| *at == 0 || key.get(*at).is_none_or(|byte| *byte == b'/'));
+            pins.extend(ends.map(|end| pin_digest(&home.tenant, &key[..end])));
         }
         pins
     }

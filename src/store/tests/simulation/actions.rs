@@ -362,11 +362,11 @@ pub(super) fn epoch_attributes(store: &Store, name: &str) -> Vec<String> {
     listed.unwrap_or_default().into_iter().filter(|name| name.starts_with("user.")).collect()
 }
 
-/// A stand-in has reported a value as absent, and the store serves again. A protected value stays until its unlink.
+/// A stand-in has reported a value as absent, and the store serves again. A value that is kept for ever stays until its unlink.
 fn miss_in_stand_in(store: &std::sync::Arc<crate::store::Store>, path: &Path) -> Result<()> {
     let id = node(store, path)?;
     let identity = store.identity(id)?;
-    let is_unevictable = store.stand_in_transfer().is_unevictable(id);
+    let is_unevictable = store.is_pinned(id) || store.index.lock().is_never_evicted(id);
     let dir = tempfile::tempdir().unwrap();
     let mut names = AbsentNames::read(dir.path().into()).unwrap();
     names.note(&identity.tenant, &identity.key, Absence::Missed).unwrap();
