@@ -54,7 +54,7 @@
 //!
 //! These rules keep a retention from making a write fail:
 //!
-//! - If a new value inherits a retention or asks for one, and the tenant has reached its limit on retentions,
+//! - If a new value inherits a retention or asks for one, and the tenant has reached its limit on retentions or the drive is full,
 //!   fencefs stores the value without a retention.
 //! - If a retained value grows in place beyond that limit, the value loses its retention.
 //! - Sometimes a new value could fit only by evicting retained keys, because the value is very large or a

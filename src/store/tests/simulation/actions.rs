@@ -270,6 +270,7 @@ impl World<'_> {
                 Ok(())
             }
             Op::Restart { .. }
+            | Op::CutPower
             | Op::Rest
             | Op::FailFile(_)
             | Op::FillDisk
@@ -366,7 +367,7 @@ pub(super) fn epoch_attributes(store: &Store, name: &str) -> Vec<String> {
 fn miss_in_stand_in(store: &std::sync::Arc<crate::store::Store>, path: &Path) -> Result<()> {
     let id = node(store, path)?;
     let identity = store.identity(id)?;
-    let is_unevictable = store.is_pinned(id) || store.index.lock().is_never_evicted(id);
+    let is_unevictable = store.is_pinned(id) || store.index().lock().is_never_evicted(id);
     let dir = tempfile::tempdir().unwrap();
     let mut names = AbsentNames::read(dir.path().into()).unwrap();
     names.note(&identity.tenant, &identity.key, Absence::Missed).unwrap();

@@ -203,6 +203,14 @@ impl World<'_> {
                     account.bytes + self.deleted_open_bytes(Some(name)) + needs > low(quota)
                 })
         };
+        // A tenant with a quota is sure of empty keys only up to an eighth of all keys.
+        let has_many_empty_keys = |name: &'static str| {
+            let is_empty = |path: &&Path| {
+                path.tenant == name && self.model.value(path).is_some_and(|it| it.bytes.is_empty())
+            };
+            self.model.limits_of(name).quota_bytes.is_some()
+                && self.model.tree.keys().filter(is_empty).count() as u64 >= MOST_KEYS / 8
+        };
         let used: u64 = self.accounts.values().map(|account| account.bytes).sum();
         self.is_full
             || matches!(op, Op::Evict { .. })
@@ -210,6 +218,7 @@ impl World<'_> {
             || self.store().index().lock().unlinked_bytes > STORE_QUOTA_BYTES
             || used + needs + if self.is_under_pressure { written } else { 0 } > low(STORE_QUOTA_BYTES)
             || self.binding.counts_keys() && self.binding_use().1 + WRITERS as u64 + 2 > low(MOST_KEYS)
+            || self.binding.counts_keys() && self.tenant_of(op).is_some_and(has_many_empty_keys)
             || self.accounts.iter().any(is_near_quota)
             || matches!(op, Op::Close { writer } if self.writers[*writer].as_ref().is_some_and(|w| w.staged.is_doomed()))
     }
@@ -364,10 +373,11 @@ impl World<'_> {
         {
             expected.retained = 0;
         }
-        // A value inherits a retention only within that limit too.
+        // A value inherits a retention only within that limit too, and only if the disk has room for the attribute.
         let replaced = match outcome.op {
             Op::Rename { from, to, how: RenameHow::Replace } => Some((to.clone(), before.value(from))),
-            Op::Put { .. } | Op::Close { .. } | Op::Name { .. } => {
+            Op::Put { path, .. } | Op::Name { path, .. } => Some((path.clone(), None)),
+            Op::Close { .. } => {
                 let is_new = |path: &&Path| {
                     before.value(path).map(|it| &it.bytes) != after.value(path).map(|it| &it.bytes)
                 };

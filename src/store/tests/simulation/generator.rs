@@ -31,7 +31,7 @@ const BREAKABLE: [&str; 8] =
 type Draw = fn(&mut Generator, &World<'_>) -> Op;
 
 /// The operations, with their usual weights.
-const OPS: [(usize, Draw); 34] = [
+const OPS: [(usize, Draw); 35] = [
     (24, |g, w| Op::Put { path: g.any_path(w), data: g.data(), pinned: g.one_in(12) }),
     (3, |g, w| Op::Get(g.value(w))),
     (5, |g, w| Op::Edit { path: g.value(w), offset: g.random.below(9000), data: g.data() }),
@@ -81,6 +81,7 @@ const OPS: [(usize, Draw); 34] = [
     (2, |g, _| Op::Restart { is_clean: false, runs_fsck: g.one_in(3) }),
     (2, |_, _| Op::FillDisk),
     (1, |g, _| Op::FailSync(g.pick(&[AfterFailure::Recovery, AfterFailure::Stop, AfterFailure::Crash]))),
+    (1, |_, _| Op::CutPower),
     (1, |g, w| Op::FailFile(g.value(w))),
     (1, |g, _| Op::BreakDisk { call: g.pick(&BREAKABLE), errno: g.pick(&ERRNOS) }),
     (1, |g, w| Op::Put { path: g.value(w), data: Data { tag: 0, length: 0 }, pinned: false }),
@@ -219,7 +220,7 @@ impl Generator {
     fn is_fit_beside_guarded(op: &Op, world: &World<'_>) -> bool {
         let is_own_key = |path: &Path| ["g1", "g2", "g3"].contains(&&*path.key);
         match op {
-            Op::FillDisk | Op::FailSync(_) | Op::BreakDisk { .. } => false,
+            Op::FillDisk | Op::FailSync(_) | Op::CutPower | Op::BreakDisk { .. } => false,
             Op::Remove { tenant, .. } => tenant.is_some_and(|name| name != GUARDED),
             Op::Name { writer, .. } => world.has_unnamed_writer(*writer),
             _ if world.tenant_of(op) != Some(GUARDED) => true,
@@ -276,8 +277,8 @@ impl Generator {
         while self.is_guarded && !Self::is_fit_beside_guarded(&op, world) {
             op = self.draw(world);
         }
-        let is_spared =
-            matches!(op, Op::FailSync(_)) || self.is_guarded && world.tenant_of(&op) == Some(GUARDED);
+        let is_spared = matches!(op, Op::FailSync(_) | Op::CutPower)
+            || self.is_guarded && world.tenant_of(&op) == Some(GUARDED);
         let fault = (self.one_in(self.fault_rarity) && !is_spared).then(|| self.fault(&op));
         Some(Step { op, fault })
     }

@@ -1,4 +1,4 @@
-//! Syncs that fail. After a failed sync of the filesystem, the disk has lost all that was not synced. After a failed sync
+//! Power losses, and syncs that fail. After a failed sync of the filesystem, the disk has lost all that was not synced. After a failed sync
 //! of one file, only that value is lost.
 
 use std::os::unix::fs::FileExt;
@@ -43,6 +43,47 @@ impl World<'_> {
         let _injector = Injector::start(None, Some(("syncfs", libc::EIO)));
         assert_eq!(store.sync_names().unwrap_err().errno(), libc::EIO);
         damaged
+    }
+
+    /// Closes all files, and tears the new values that are not on the disk. Returns the paths of those that may go.
+    pub(super) fn tear_unsynced_values(&mut self) -> std::result::Result<Vec<Path>, String> {
+        self.writers.fill_with(|| None);
+        self.open_files.close_all();
+        let store = self.store();
+        let mut torn = Vec::new();
+        for path in self.model.tree.iter().filter(|(_, entry)| **entry != Entry::Dir).map(|(path, _)| path) {
+            let Some(id) = node(store, path).ok().filter(|id| !store.is_attached(*id)) else { continue };
+            let (tenant_epoch, place) = store.records().tenant_epoch_and_record_path(id).unwrap();
+            let Ok(RecordLookup::Record(file, attr, record)) =
+                store.records().open_record(&tenant_epoch, &place, true)
+            else {
+                continue;
+            };
+            // A plain tenant keeps its files as ext4 does, and a checksum is verified only at a later open.
+            if store.last_sync_tracker().was_created_before_last_sync(&file)
+                || is_marked_synced(&file).unwrap()
+                || store.tree().is_plain(id)
+                || record.checksum.is_some()
+            {
+                continue;
+            }
+            require!(!store.is_pinned(id), "a pinned value is not on the disk: {path:?}");
+            if attr.size_bytes > 0 && file.write_all_at(b"?", 0).is_ok() {
+                os::set_times(&file, SetTime::Keep, SetTime::At(attr.mtime)).unwrap();
+            }
+            torn.push(path.clone());
+        }
+        Ok(torn)
+    }
+
+    /// Makes the next start find that the host has restarted since the last sync.
+    pub(super) fn forget_page_cache(&self) {
+        const HORIZON: &str = "user.fencefs.horizon";
+        let data = std::fs::File::open(self.disk.store().join("data")).unwrap();
+        let mut noted = os::xattr_get(&data, HORIZON, 256).unwrap().unwrap();
+        // The length stays, since the disk may be full.
+        *noted.last_mut().unwrap() = b'!';
+        os::xattr_set(&data, HORIZON, &noted, os::XattrMode::Set).unwrap();
     }
 
     /// Whether an error has left an older copy of this key in the attached directory.

@@ -175,6 +175,8 @@ pub(super) enum Op {
     RepairDisk,
     /// The disk loses everything that was not synced, and one sync fails.
     FailSync(AfterFailure),
+    /// The host loses its power, and with it all open files and the new values that were not synced.
+    CutPower,
 }
 
 /// The first action after a failed sync.

@@ -230,7 +230,9 @@ impl<'a> World<'a> {
         self.is_write_cut = false;
         let failures = self.store().disk_check().disk_status().failures;
         let damaged = matches!(op, Op::FailSync(_)).then(|| self.lose_writes());
-        let shadowing: Vec<_> = damaged.iter().flatten().filter(|it| self.has_shadow(it)).cloned().collect();
+        let torn = matches!(op, Op::CutPower).then(|| self.tear_unsynced_values()).transpose()?;
+        let shadowing: Vec<_> =
+            damaged.iter().chain(&torn).flatten().filter(|it| self.has_shadow(it)).cloned().collect();
         if let Op::FailFile(path) = op {
             self.fail_file(path);
         }
@@ -250,7 +252,10 @@ impl<'a> World<'a> {
         later_puts.map_or(Ok(()), LaterPuts::end)?;
         let has_disk_failed = self.store().disk_check().disk_status().failures > failures;
         let restarts = injector.0.borrow().has_crashed
-            || matches!(op, Op::Restart { .. } | Op::FailSync(AfterFailure::Stop | AfterFailure::Crash));
+            || matches!(
+                op,
+                Op::Restart { .. } | Op::CutPower | Op::FailSync(AfterFailure::Stop | AfterFailure::Crash)
+            );
         self.open_files.has_crashed_unasked = injector.0.borrow().has_crashed;
         if restarts {
             self.open_files.outlive(self.writers.iter().flatten(), self.disk);
@@ -267,6 +272,9 @@ impl<'a> World<'a> {
         let mut is_faulted = injected.has_failed;
         self.has_met_errors |= is_faulted;
         if restarts {
+            if torn.is_some() {
+                self.forget_page_cache();
+            }
             if matches!(op, Op::Restart { runs_fsck: true, .. }) {
                 self.check_with_fsck()?;
             }
@@ -288,6 +296,10 @@ impl<'a> World<'a> {
             };
             let suspects: Vec<Path> = damaged.unwrap_or_else(values);
             self.recover_disk(&suspects, &mut after)?;
+            self.expect_older_copies(&shadowing, &mut after);
+        }
+        if let Some(torn) = torn {
+            self.recover_disk(&torn, &mut after)?;
             self.expect_older_copies(&shadowing, &mut after);
         }
         let outcome = Outcome {
@@ -340,6 +352,7 @@ impl<'a> World<'a> {
             }
             Op::RetryLimits => after.apply(&Op::SetLimits("b", self.waiting_limits?))?,
             Op::FailSync(_) if self.broken.is_some() => return None,
+            Op::CutPower if self.broken.is_some() || self.is_editing(None) => return None,
             // Do not hold an attached value open, because a removal would wait for the readers of its bucket file.
             Op::Hold { path, .. }
                 if node(self.store(), path).is_ok_and(|id| self.store().is_attached(id)) =>
