@@ -291,6 +291,19 @@ fn a_time_and_a_pin_that_are_set_during_the_publication() {
 }
 
 #[test]
+fn a_writers_pause_before_its_close_does_not_count() {
+    each(|m| {
+        assert_eq!(m.control("quota tenant=default ttl=1h").0, Ok(()));
+        let mut writer = m.peer();
+        writer.run("import time; fd = os.open(M + '/k', os.O_WRONLY | os.O_CREAT); os.write(fd, b'v'); time.sleep(0.5)");
+        let closed = at_last_tick();
+        writer.run("os.close(fd)");
+        m.wait_for_rest();
+        assert!(changed(&m.record_of("k")) >= closed);
+    });
+}
+
+#[test]
 fn a_file_with_an_old_mtime_lives_from_when_it_was_stored() {
     each(|m| {
         assert_eq!(m.control("quota tenant=default ttl=1h").0, Ok(()));

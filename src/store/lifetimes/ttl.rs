@@ -150,6 +150,28 @@ impl KeyLifetimes {
         Ok(Some(KeyExpiryData { changed: attr.mtime.max(born), own_seconds }))
     }
 
+    /// Like [`Self::read_expiry_data`] for a value that is about to be published. If it has a time to live and its writer has
+    /// paused, it gets a new mtime, also in `attr`. An mtime that the writer has set back stays.
+    pub(in crate::store) fn begin_life(
+        &self,
+        tenant: u32,
+        file: &File,
+        attr: &mut Attr,
+    ) -> Result<Option<KeyExpiryData>> {
+        const LONGEST_IGNORED_PAUSE: Duration = Duration::from_millis(200);
+        let Some(life) = self.read_expiry_data(file, attr)? else { return Ok(None) };
+        let has_paused =
+            life.changed == attr.mtime && time_between(attr.mtime, Timespec::now()) > LONGEST_IGNORED_PAUSE;
+        let tenant_has_ttl =
+            || self.index.lock().tenants.get(tenant as usize).is_some_and(|it| it.ttl_seconds.is_some());
+        if !has_paused || life.own_seconds.is_none() && !tenant_has_ttl() {
+            return Ok(Some(life));
+        }
+        os::set_times(file, os::SetTime::Keep, os::SetTime::Now)?;
+        *attr = os::stat(file)?;
+        Ok(Some(KeyExpiryData { changed: attr.mtime, ..life }))
+    }
+
     /// Reads a value's deadline from its record and stores it in the index. Returns whether the value has expired.
     pub(in crate::store) fn refresh_deadline_and_check_expired(
         &self,
