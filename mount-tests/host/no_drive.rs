@@ -101,6 +101,23 @@ fn a_drive_that_returns_after_a_spare_one_has_only_what_it_must_keep() {
     );
 }
 
+#[test]
+fn a_returning_drive_gets_the_removal_of_a_tenant_that_the_spare_one_has_forgotten() {
+    without_drive(
+        r#"swap_to() { sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive; mount -o loop $1 disk; is_back; }
+           truncate -s 128M spare; mkfs.ext4 -q spare; bare; mkdir $R/gone; echo old > $R/gone/key; $F pin $R/gone/key; swap_to spare
+           for tenant in gone $(seq 64); do
+               mkdir -p $R/$tenant; echo "remove-all tenant=$tenant wait=60s" > $R/.fencefs/control; rmdir $R/$tenant
+           done
+           python3 -c "import os, time
+for number in range(600):
+    os.mkdir(f'$R/new{number}'); open(f'$R/new{number}/key', 'w').close()
+    if os.getxattr(f'$R/new{number}/key', 'user.fencefs.epoch') != b'0': break
+    time.sleep(0.1)"
+           swap_to img; [ ! -e $R/gone/key ]; $F umount $R"#,
+    );
+}
+
 /// The two stores have never met, so their removals have unrelated numbers.
 #[test]
 fn a_drive_from_another_mount_gets_the_removals_of_this_mount_and_no_earlier_one() {

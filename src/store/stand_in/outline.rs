@@ -149,7 +149,8 @@ impl StoreDirectoryOutline {
             for tenant in root.tenants_on_disk()? {
                 let generation = self.baseline.lowest_epoch_of(&tenant);
                 if generation > own.lowest_epoch_of(&tenant) {
-                    missed.push((Scope::Tenant(tenant), generation));
+                    // The store takes this baseline too, and a removal at or below it counts as finished.
+                    missed.push((Scope::Tenant(tenant), Generation(generation.0.saturating_add(1))));
                 }
             }
         }
