@@ -222,8 +222,6 @@ fn a_put_that_spans_a_removal_and_the_death_of_the_mount_is_not_published() {
     each_with(Builder::unsupervised, |m| {
         check_puts_around(m, |m| {
             m.control("remove-all tenant=default wait=60s").0.unwrap();
-            let saved = || fs::read_to_string(m.store.join("puts")).unwrap_or_default();
-            assert!(wait_until(Duration::from_secs(60), || saved().lines().count() == 5));
             m.kill();
             m.mount();
         })

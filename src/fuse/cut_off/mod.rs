@@ -101,9 +101,10 @@ pub(super) fn register_revoker_with_store(
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
     revoker.survivors.set_mount_descriptors(mount.clone());
     let of_removals = Arc::clone(&mount);
-    let cleared = revoker
-        .removing
-        .set_revoke_writers_callback(Arc::new(move |tenants| of_removals.revoke_writers(tenants)));
+    let cleared = revoker.removing.set_revoke_writers_callback(Arc::new(move |tenants| {
+        of_removals.revoker.upgrade().inspect(|revoker| revoker.survivors.save_all_puts());
+        of_removals.revoke_writers(tenants)
+    }));
     if !cleared.is_empty() {
         let mount = Arc::clone(&mount);
         revoker.aliases.pool.run(move || {

@@ -18,8 +18,9 @@
 //! unlink it.
 //!
 //! The list has only digests of paths, and these follow the rename of a directory. It lasts until the host restarts,
-//! also through an unmount. A crash that ends the mount loses the changes of the last two seconds. If a crash interrupts
-//! a directory's rename, its puts count under both paths, so one sound put may be refused.
+//! also through an unmount. A crash that ends the mount loses the list's changes since the last removal, for at most two
+//! seconds. A writer that outlives such a crash must therefore start its put anew. If a crash interrupts a directory's
+//! rename, its puts count under both paths, so one sound put may be refused.
 //!
 //! The list holds 65,536 files, or fewer if they are more than 14 directories deep. Only the tenant that has most of
 //! them loses any, so each tenant can rely on an equal share. Once the list is half full, it forgets that tenant's

@@ -15,11 +15,17 @@ pub(super) struct PutSaver {
     chore: OccasionalBackgroundTask,
     /// The newest text, until it is written.
     unsaved: Mutex<Option<String>>,
+    /// Keeps two threads from writing the file at once.
+    saving: Mutex<()>,
 }
 
 impl PutSaver {
     pub(super) fn new() -> PutSaver {
-        PutSaver { chore: OccasionalBackgroundTask::new("fencefs-puts"), unsaved: Mutex::default() }
+        PutSaver {
+            chore: OccasionalBackgroundTask::new("fencefs-puts"),
+            unsaved: Mutex::default(),
+            saving: Mutex::default(),
+        }
     }
 }
 
@@ -46,6 +52,14 @@ impl InheritedOpenFileTracker {
         });
     }
 
+    /// Saves the puts that are under way too, since a removal has taken their files.
+    pub(crate) fn save_all_puts(&self) {
+        // The mount gives a put once it has seen it twice.
+        self.fetch_puts(false);
+        self.fetch_puts(false);
+        self.save_puts();
+    }
+
     pub(in crate::store) fn save_puts_at_stop(&self) {
         self.puts.chore.join();
         self.save_puts();
@@ -53,6 +67,7 @@ impl InheritedOpenFileTracker {
 
     /// Writes the file without a sync, since no writer outlives a power loss.
     fn save_puts(&self) {
+        let _saving = self.puts.saving.lock();
         let Some(text) = self.puts.unsaved.lock().take() else { return };
         let saved = match text.as_str() {
             "" => self.root.dir.unlink(PUTS_FILE).map(drop),
