@@ -57,10 +57,17 @@ impl World<'_> {
         };
         // A failed put may evict on a full disk or in a tenant that never evicts: room is made before its length is known.
         let never_evicts = |name| self.model.limits_of(name).evict == TenantEviction::Never;
+        let has_quota = |name| self.model.limits_of(name).quota_bytes.is_some();
+        let is_put = matches!(outcome.op, Op::Put { .. });
         let excuses = [
             (outcome.is_faulted, "a fault"),
             (self.is_full || self.is_squeezed || self.binding == Binding::Inodes, "a full disk"),
-            (matches!(outcome.op, Op::Put { .. }) && outcome.tenant.is_some_and(never_evicts), "a grant"),
+            (is_put && outcome.tenant.is_some_and(never_evicts), "a grant"),
+            // A new key evicts for its tenant's share of the keys at its creation.
+            (
+                is_put && self.binding.counts_keys() && outcome.tenant.is_some_and(has_quota),
+                "a share of the keys",
+            ),
         ];
         require!(
             is_excused("a put that fails evicts nothing", &excuses) || outcome.evictions.for_room == 0,
