@@ -16,6 +16,7 @@ const TEXT_COLUMNS: usize = 64;
 const EXAMPLES: &str = "\
 fencefs mount /srv/store /mnt/cache --size 100GiB
 fencefs mount /srv/kv/store /mnt/cache --preset engines --max-wait 1s --require-drive /srv/kv --serve-without-drive --tenants /etc/fencefs/tenants.toml
+fencefs reload /mnt/cache --metrics-listen 127.0.0.1:9469
 fencefs list
 fencefs status /mnt/cache --watch
 fencefs doctor /mnt/cache/team-a --user 1000:1000

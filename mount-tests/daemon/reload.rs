@@ -1,4 +1,4 @@
-//! `--reload` and `--require-drive`, which the systemd unit uses.
+//! `fencefs reload` and remounts, and `--reload` and `--require-drive`, which the systemd unit uses.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -57,6 +57,72 @@ fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
 
     let (_, said) = reload(&Builder::new().unsupervised().mount(), &[]).failed();
     assert!(said.contains("no supervised daemon"), "{said}");
+}
+
+#[test]
+fn the_command_reload_changes_only_what_it_is_given() {
+    if !can_hand_over() {
+        return;
+    }
+    let m = Builder::new().size("100M").arg("--watchdog=60s").arg("--evict=lru").arg("-onoexec").mount();
+    let options = || -> BTreeSet<String> { serde_json::from_value(m.status()["options"].clone()).unwrap() };
+    let reload = |words: &str| m.shell(&format!("cd $W; {BINARY} reload $R {words}"));
+    let mut expected = options();
+    let daemon = || fs::read_to_string(m.store.join("lock")).unwrap();
+    let first = daemon();
+    assert!(reload("").ok().contains("with the same settings"));
+    assert_eq!(options(), expected);
+    assert_ne!(daemon(), first);
+
+    fs::write(m.scratch.join("tenants"), "a = {}").unwrap();
+    reload("--tenants tenants -o size=200M --no-defer-temp-files").ok();
+    assert!(expected.remove("--size=100M") && expected.remove("--defer-temp-files"));
+    expected.extend(["--size=200M".to_owned(), format!("--tenants={}/tenants", m.scratch.display())]);
+    assert_eq!(options(), expected);
+
+    fs::write(m.scratch.join("tenants"), "b = {}").unwrap();
+    let second = daemon();
+    assert!(reload("").ok().contains("created tenant b"));
+    assert_eq!(daemon(), second);
+    assert_eq!(reload("--bogus").failed().0, 2);
+    assert!(reload("-o ro").failed().1.contains("cannot change while it is mounted"));
+    assert_eq!(options(), expected);
+
+    let view = Builder::new().arg("--tenant=a").mount();
+    view.shell(&format!("{BINARY} reload $R --size 70M")).ok();
+    assert_eq!(view.status_number("quota_bytes"), 70 << 20);
+}
+
+#[test]
+fn a_remount_is_a_reload_or_fails() {
+    if !can_hand_over() {
+        return;
+    }
+    // Without a line in fstab, mount(8) repeats what the kernel lists.
+    let remount = |m: &Mount, options: &str| {
+        let listed = "rw,nosuid,nodev,relatime,user_id=0,group_id=0,default_permissions,allow_other";
+        m.shell(&format!("{BINARY} mount $S $R -o {listed},remount,{options}"))
+    };
+    let m = Builder::new().size("100M").arg("--evict=lru").mount();
+    fs::write(m.scratch.join("tenants"), "a = {}").unwrap();
+    assert!(!remount(&m, "size=50M,tenants=$W/tenants").ok().contains("allow-other"));
+    assert_eq!((m.status_number("quota_bytes"), m.status()["evict"].as_str()), (50 << 20, Some("lru")));
+    fs::write(m.scratch.join("tenants"), "b = {}").unwrap();
+    remount(&m, "").ok();
+    assert!(m.mnt.join("b").is_dir());
+
+    let unsupervised = Builder::new().size("100M").unsupervised().mount();
+    assert!(remount(&unsupervised, "size=50M,ro").failed().1.contains("no supervised daemon"));
+    for m in [&m, &unsupervised] {
+        let daemon = || fs::read_to_string(m.store.join("lock")).unwrap();
+        let before = daemon();
+        m.shell("mkdir $R/writable").ok();
+        remount(m, "ro").ok();
+        m.shell("refused Read-only mkdir $R/other").ok();
+        remount(m, "rw").ok();
+        assert_eq!(daemon(), before);
+    }
+    remount(&unsupervised, "size=100M").ok();
 }
 
 /// Each new thread can leave a stack and a heap of its own in the supervisor's memory.

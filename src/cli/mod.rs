@@ -15,6 +15,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use crate::control::reply;
 use crate::error::{Error, Kind, Result};
 use crate::printable::{self, escape_and_join_lines};
+use mount::options::kept::OptionsInForce;
 use mount::options::{fstab, preset, spelled};
 use shared::outlet;
 use shared::{argv, unit_file};
@@ -37,6 +38,7 @@ mod pin;
 mod prefetch;
 mod quota;
 mod relay;
+mod reload;
 mod remove_all;
 mod requests;
 mod retry;
@@ -70,6 +72,7 @@ enum Command {
     Mount(Box<mount::args::MountArgs>),
     #[command(alias = "unmount")]
     Umount(umount::UmountArgs),
+    Reload(reload::ReloadArgs),
     List(list::ListArgs),
     Status(status::StatusArgs),
     Doctor(doctor::DoctorArgs),
@@ -170,9 +173,18 @@ struct ParsedCommandLine {
     is_json: bool,
 }
 
-/// Parses a command line. For `mount`, explicit options override those of `-o`, which override those of the preset.
-fn parse(mut argv: Vec<OsString>) -> Result<ParsedCommandLine, clap::Error> {
+fn parse(argv: Vec<OsString>) -> Result<ParsedCommandLine, clap::Error> {
+    parse_over(argv, None)
+}
+
+/// Parses a command line. For `mount`, explicit options override those of `-o`, which override those `in_force`, which
+/// override those of the preset.
+fn parse_over(
+    mut argv: Vec<OsString>,
+    in_force: Option<&OptionsInForce>,
+) -> Result<ParsedCommandLine, clap::Error> {
     let mut root = Cli::command();
+    let typed = argv.clone();
     let mut matches = match root.try_get_matches_from_mut(&argv) {
         Err(e) if argv.get(1).is_some_and(|command| command == "mount") => {
             return Err(fstab::improve_unknown_option_error(&mut root, e));
@@ -183,11 +195,20 @@ fn parse(mut argv: Vec<OsString>) -> Result<ParsedCommandLine, clap::Error> {
         matches => matches?,
     };
     let mut kernel_options = Vec::new();
-    let mut remount = false;
+    let mut remount = None;
     if let Some(("mount", mount)) = matches.subcommand() {
-        let expanded = fstab::expand(&mut root, fstab::option_lists(mount))?;
-        (kernel_options, remount) = (expanded.kernel_options, expanded.remount);
+        let kept = in_force.map(|it| it.kernel_options.clone()).unwrap_or_default();
+        let mut expanded = fstab::expand(&mut root, [kept.clone(), fstab::option_lists(mount)].concat())?;
+        if let Some(in_force) = in_force.filter(|_| expanded.remount) {
+            // A remount sets the kernel's options itself, and mount(8) repeats those that the kernel lists.
+            expanded.kernel_options = kept;
+            let is_repeated = |word: &OsString| word == "--allow-other" && in_force.allows_others();
+            expanded.long_options.retain(|word| word != "--read-only" && !is_repeated(word));
+        }
+        kernel_options = expanded.kernel_options;
+        remount = expanded.remount.then_some(typed);
         argv.splice(2..2, expanded.long_options);
+        argv.splice(2..2, in_force.map(|it| it.long_options_except(&argv)).unwrap_or_default());
         matches = root.try_get_matches_from_mut(&argv)?;
     }
     if let Some(("mount", mount)) = matches.subcommand() {
@@ -216,8 +237,8 @@ fn parse(mut argv: Vec<OsString>) -> Result<ParsedCommandLine, clap::Error> {
 fn improve_unknown_command_error(root: &mut clap::Command, mut error: clap::Error) -> clap::Error {
     let typed = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
     let advice = match typed.as_str() {
-        "reload" | "upgrade" | "update" | "restart" => Some(
-            "to hand the mount to a new daemon, run `systemctl reload fencefs@NAME`, or send SIGUSR1 to the supervisor",
+        "upgrade" | "update" | "restart" => Some(
+            "to hand the mount to a new daemon, run `fencefs reload MOUNTPOINT`, or `systemctl reload fencefs@NAME`",
         ),
         "purge" | "clear" => {
             Some("to delete a tenant's keys, run `fencefs remove-all MOUNTPOINT --tenant NAME`")
@@ -251,6 +272,18 @@ fn parse_mount(argv: Vec<OsString>) -> Result<(Box<mount::args::MountArgs>, Vec<
     }
 }
 
+/// Parses a command line of `mount` as a reload that keeps the other options in force. Returns what [`parse_mount`] does.
+fn parse_reload(
+    mut argv: Vec<OsString>,
+    in_force: &OptionsInForce,
+) -> Result<(Box<mount::args::MountArgs>, Vec<OsString>), EarlyExit> {
+    argv.insert(2, "--reload".into());
+    let parsed = parse_over(argv, Some(in_force)).map_err(EarlyExit::Usage)?;
+    let Command::Mount(mut args) = parsed.command else { return Err(EarlyExit::Status(2)) };
+    args.keeps_options_of = in_force.supervised_daemon;
+    Ok((args, parsed.daemon_argv))
+}
+
 /// Runs a command. With `--json`, a failure is also printed on stdout, in the form of the control file's error replies.
 fn run(parsed: ParsedCommandLine) -> Result<(), EarlyExit> {
     let is_json = parsed.is_json;
@@ -268,6 +301,7 @@ fn run_subcommand(parsed: ParsedCommandLine) -> Result<(), EarlyExit> {
     match parsed.command {
         Command::Mount(args) => mount::run(&args, &parsed.daemon_argv)?,
         Command::Umount(args) => umount::run(&args)?,
+        Command::Reload(args) => reload::run(&args)?,
         Command::List(args) => list::run(&args)?,
         Command::Status(args) => status::run(&args)?,
         Command::Doctor(args) => doctor::run(&args)?,
@@ -458,7 +492,6 @@ mod tests {
     fn an_unknown_command_gets_advice_and_no_internal_command() {
         let answer = |command| parsed(&[command, "/m"]).err().unwrap();
         for (command, advice) in [
-            ("reload", "systemctl reload"),
             ("upgrade", "systemctl reload"),
             ("purge", "remove-all"),
             ("clear", "remove-all"),

@@ -19,6 +19,8 @@ pub(crate) struct MountEntry {
     pub(crate) device: (u32, u32),
     /// The directory of the filesystem that is the root of this mount.
     pub(crate) root: PathBuf,
+    /// The options of the mount and of its filesystem, as the kernel lists them.
+    pub(crate) options: Vec<u8>,
     /// Whether the mount or its filesystem is read-only.
     pub(crate) is_read_only: bool,
     /// The group of mounts with which this mount shares mount events.
@@ -102,12 +104,14 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
         fields.by_ref().take_while(|field| *field != b"-").map(String::from_utf8_lossy).collect();
     let fstype = unescape(fields.next()?);
     let source = fields.next()?;
+    let options: Vec<_> = std::iter::once(options).chain(fields).collect();
     Some(MountEntry {
         id,
         parent,
         device: (major.parse().ok()?, minor.parse().ok()?),
         root: OsString::from_vec(unescape(root)).into(),
-        is_read_only: fields.chain([options]).any(|options| options.starts_with(b"ro")),
+        options: options.join(&b' '),
+        is_read_only: options.iter().any(|options| options.starts_with(b"ro")),
         peer_group: tags.iter().find_map(|tag| tag.strip_prefix("shared:")?.parse().ok()),
         is_slave: tags.iter().any(|tag| tag.starts_with("master:")),
         mountpoint: OsString::from_vec(unescape(mountpoint)).into(),
@@ -160,6 +164,7 @@ mod tests {
                 parent: 27,
                 device: (0, 63),
                 root: "/".into(),
+                options: b"rw,nosuid rw,user_id=0".to_vec(),
                 is_read_only: false,
                 peer_group: Some(1),
                 is_slave: true,

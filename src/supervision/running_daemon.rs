@@ -143,14 +143,14 @@ impl RunningDaemon {
 }
 
 /// Finds the supervised daemon that serves `store` at `mountpoint`. A daemon whose supervisor lives is returned only if it
-/// `is_wanted`, for a reload or a take-over. Both paths are canonical, and `tenant` is the caller's `--tenant`.
+/// `is_wanted`, for a reload or a take-over. Both paths are canonical, and `is_expected` judges the daemon's `--tenant`.
 ///
 /// # Errors
 /// [`Kind::Unsupported`] if such a daemon runs, but its mount cannot be taken over.
 pub(crate) fn find_supervised_daemon(
     store: PathBuf,
     mountpoint: PathBuf,
-    tenant: Option<&Tenant>,
+    is_expected: &dyn Fn(Option<&Tenant>) -> bool,
     is_wanted: bool,
     tell: OnProgress,
 ) -> Result<Option<RunningDaemon>> {
@@ -168,7 +168,7 @@ pub(crate) fn find_supervised_daemon(
         if is_wanted && has_interim {
             // The supervisor is about to start the next daemon.
             std::thread::sleep(POLL_INTERVAL_WITHOUT_DAEMON);
-            return find_supervised_daemon(store, mountpoint, tenant, is_wanted, tell);
+            return find_supervised_daemon(store, mountpoint, is_expected, is_wanted, tell);
         }
         return Ok(None);
     };
@@ -184,14 +184,14 @@ pub(crate) fn find_supervised_daemon(
     let process = OtherProcess::open(pid).ok_or_else(|| cannot("its daemon has just ended"))?;
     let shown =
         launch::command_line_option_of(pid, "--tenant=").and_then(|name| Tenant::new(name.as_bytes()).ok());
-    if shown.as_ref() != tenant {
+    if !is_expected(shown.as_ref()) {
         return Err(cannot("--tenant differs, and its users would see other tenants' keys"));
     }
     if launch::command_line_option_of(pid, "--max-wait=").is_some()
         && !wait_for_start(&process, &store, tell)?
     {
         std::thread::sleep(POLL_INTERVAL_WITHOUT_DAEMON);
-        return find_supervised_daemon(store, mountpoint, tenant, is_wanted, tell);
+        return find_supervised_daemon(store, mountpoint, is_expected, is_wanted, tell);
     }
     let journal = memory::open_memfd_of_process(pid, memory::INODE_JOURNAL_MEMFD)
         .ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;

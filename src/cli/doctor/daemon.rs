@@ -17,8 +17,7 @@ use crate::store::status::STATE_OPENING;
 const MIN_MISSES_IMPLYING_ENGINE: u64 = 20;
 const ADD_PRESET_ADVICE: &str =
     "add --preset engines to the present options, remove those that cancel it, and reload";
-const UPGRADE_ADVICE: &str =
-    "systemctl reload fencefs@NAME; without the unit, repeat the whole mount command with --reload";
+const UPGRADE_ADVICE: &str = "systemctl reload fencefs@NAME; without the unit, fencefs reload MOUNTPOINT";
 
 pub(super) fn check_kernel_features(live: &LiveMount) -> Finding {
     let lacking: String =

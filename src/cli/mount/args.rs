@@ -87,11 +87,10 @@ pub(in crate::cli) struct MountArgs {
     /// This needs --supervise [default: none]
     #[arg(long, value_name = "TIME", value_parser = config::parse_fence_wait)]
     pub(super) probation: Option<Duration>,
-    /// Change the options of a running mount that has a supervisor, instead of mounting. The supervisor
-    /// starts a new daemon with the options on this command line, so an earlier option that you do not repeat
-    /// goes back to its default. The command waits for the new daemon and prints what changed. If only the
-    /// file of --tenants has changed, the running daemon applies that file and is not replaced. Paths in
-    /// options must be absolute
+    /// Replace all options of a running mount that has a supervisor, instead of mounting. An earlier option
+    /// that you do not repeat goes back to its default, whereas `fencefs reload` keeps it. The command waits
+    /// for the new daemon and prints what changed. If only the file of --tenants has changed, the running
+    /// daemon applies that file and is not replaced
     #[arg(long, conflicts_with = "ready_pipe")]
     pub(super) reload: bool,
     /// Refuse to start unless a separate filesystem is mounted at DIR and STORE is below DIR. This keeps the
@@ -287,9 +286,12 @@ pub(in crate::cli) struct MountArgs {
 
     #[arg(skip)]
     pub(super) kernel_options: Vec<String>,
-    /// Whether `-o remount` was given, so that the options are for an existing mount.
+    /// The command line, if it has `-o remount`, so that the options are for an existing mount.
     #[arg(skip)]
-    pub(super) remount: bool,
+    pub(super) remount: Option<Vec<OsString>>,
+    /// The pid of the daemon whose options this reload keeps, if it keeps any.
+    #[arg(skip)]
+    pub(in crate::cli) keeps_options_of: Option<u32>,
     /// The cached result of [`MountArgs::drive_fault`], so that all steps of a start rely on the same check.
     #[arg(skip)]
     drive_fault: OnceLock<Option<DriveFault>>,
@@ -355,7 +357,7 @@ pub(super) fn parse_watchdog_limit(text: &str) -> Result<WatchdogLimit> {
 }
 
 /// The arguments that `-h` lists, each with a summary that fits 80 columns.
-const SHORT_HELP: [(&str, &str); 8] = [
+const SHORT_HELP: [(&str, &str); 7] = [
     ("store", "Directory that holds the cached data; created if missing"),
     ("mountpoint", "Directory where the filesystem appears"),
     ("preset", "`engines`: a supervisor, and faster puts"),
@@ -363,7 +365,6 @@ const SHORT_HELP: [(&str, &str); 8] = [
     ("size", "Quota of the store, such as 100G [default: 90%]"),
     ("require_drive", "Refuse to start unless a drive is mounted at DIR"),
     ("foreground", "Stay in the foreground until unmounted"),
-    ("reload", "Replace the options of a running mount"),
 ];
 
 /// Gives an argument its summary from [`SHORT_HELP`] for `-h`, or hides it there. `--help` keeps the full text.
@@ -386,6 +387,7 @@ const AFTER_SHORT_HELP: &str = "\
 In production: fencefs mount /srv/kv/store /mnt/cache --preset engines \\
   --max-wait 1s --require-drive /srv/kv --serve-without-drive \\
   --tenants /etc/fencefs/tenants.toml
+`fencefs reload` changes a running mount.
 `fencefs mount --help` lists all options.";
 
 const AFTER_HELP: &str = "\
@@ -402,7 +404,11 @@ const LOG_LEVELS: [(&str, LevelFilter); 4] = [
 
 impl MountArgs {
     /// Stores the options of `-o` that the kernel interprets. `--read-only` adds `ro` to them.
-    pub(in crate::cli) fn set_kernel_options(&mut self, kernel_options: Vec<String>, remount: bool) {
+    pub(in crate::cli) fn set_kernel_options(
+        &mut self,
+        kernel_options: Vec<String>,
+        remount: Option<Vec<OsString>>,
+    ) {
         (self.kernel_options, self.remount) = (kernel_options, remount);
         if self.read_only && !self.kernel_options.iter().any(|option| option == "ro") {
             self.kernel_options.push("ro".into());
@@ -420,7 +426,7 @@ impl MountArgs {
             return Err(Error::new(Kind::Invalid, "--legacy-fsdir and --map-tenant need --attach-legacy"));
         }
         // A daemon's arguments lack --supervise, yet may have --take-over or --watchdog in `-o`.
-        let is_unsupervised = !self.supervise && !self.ready_pipe && !self.reload;
+        let is_unsupervised = !self.supervise && !self.ready_pipe && !self.reload && self.remount.is_none();
         if is_unsupervised && (self.take_over || self.watchdog_timeout().is_some()) {
             return Err(Error::new(Kind::Invalid, "--take-over and --watchdog need --supervise"));
         }
@@ -461,7 +467,7 @@ impl MountArgs {
         running_daemon::find_supervised_daemon(
             store,
             at,
-            self.tenant.as_ref(),
+            &|shown| shown == self.tenant.as_ref(),
             self.take_over || self.reload,
             tell,
         )

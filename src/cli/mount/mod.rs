@@ -35,7 +35,7 @@ use rustix::thread::LinkNameSpaceType;
 use super::shared::{control_client, mountpoint, shrink_warning};
 use super::{EarlyExit, os_error_mapper, print_to_stderr};
 use crate::channels::pipe::ParentPipe;
-use crate::config::Coordinator;
+use crate::config::{Coordinator, TenantsFile};
 use crate::error::{Error, Kind, Result};
 use crate::ledger::EtcdLedger;
 use crate::os::device::{DEVICE, Inherited};
@@ -62,16 +62,13 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
     kernel::require_openat2()?;
     memory::tune_allocator();
     args.namespace.as_deref().map_or(Ok(()), enter_mount_namespace)?;
-    if args.remount {
-        return Ok(remount::run(&args.mountpoint, &args.kernel_options)?);
+    if let Some(typed) = &args.remount {
+        return remount::run(args, typed, check_and_reload);
     }
-    let cannot_mount = |e: Error| e.context(format!("cannot mount {}", args.store.display()));
-    let require = if args.serve_without_drive {
-        drive::require_store_below_drive
-    } else {
-        drive::require_store_on_mounted_drive
-    };
-    args.required_drive().map_or(Ok(()), |drive| require(drive, &args.store)).map_err(cannot_mount)?;
+    if args.reload {
+        return check_and_reload(args, daemon_argv);
+    }
+    require_drive(args)?;
     let mut underlay = UndoableMountpointChanges::default();
     let run_here = |reporter: Arc<LifecycleReporter>| match args.supervise
         && args.connection_from_supervisor().is_none()
@@ -97,18 +94,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
             }
         };
     }
-    // Only the mount command makes the checks below, since a daemon that restarts must not lose its mount over them.
-    let required = args.required_drive().filter(|_| !args.serve_without_drive);
-    required.map_or(Ok(()), drive::refuse_bind_mount).map_err(cannot_mount)?;
-    let Ok(tenants) = tenants::read_for_command(args).inspect_err(|e| print_to_stderr(&e.to_string())) else {
-        return Err(EarlyExit::Status(2));
-    };
-    args.overridden_attach_warnings().for_each(|warning| print_to_stderr(&warning));
-    if args.reload {
-        reload::run(args, daemon_argv, tenants.as_ref())?;
-        warn_if_stand_in_store_serves(args);
-        return Ok(());
-    }
+    check_for_command(args)?;
     if args.preset.is_some() && !is_root() && !args.no_supervise {
         print_to_stderr(
             "warning: without root, the preset has no supervisor, watchdog or seal, so the mount ends if its daemon dies \
@@ -151,6 +137,39 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
         warn_if_stand_in_store_serves(args);
     }
     Ok(())
+}
+
+/// Gives the running mount these options in place of its present ones.
+pub(super) fn check_and_reload(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), EarlyExit> {
+    require_drive(args)?;
+    let tenants = check_for_command(args)?;
+    reload::run(args, daemon_argv, tenants.as_ref())?;
+    warn_if_stand_in_store_serves(args);
+    Ok(())
+}
+
+fn require_drive(args: &MountArgs) -> Result<()> {
+    let require = if args.serve_without_drive {
+        drive::require_store_below_drive
+    } else {
+        drive::require_store_on_mounted_drive
+    };
+    args.required_drive().map_or(Ok(()), |drive| require(drive, &args.store)).map_err(cannot_mount(args))
+}
+
+/// The checks that only a command makes, since a daemon that restarts must not lose its mount over them.
+fn check_for_command(args: &MountArgs) -> Result<Option<TenantsFile>, EarlyExit> {
+    let required = args.required_drive().filter(|_| !args.serve_without_drive);
+    required.map_or(Ok(()), drive::refuse_bind_mount).map_err(cannot_mount(args))?;
+    let Ok(tenants) = tenants::read_for_command(args).inspect_err(|e| print_to_stderr(&e.to_string())) else {
+        return Err(EarlyExit::Status(2));
+    };
+    args.overridden_attach_warnings().for_each(|warning| print_to_stderr(&warning));
+    Ok(tenants)
+}
+
+fn cannot_mount(args: &MountArgs) -> impl Fn(Error) -> Error {
+    |e| e.context(format!("cannot mount {}", args.store.display()))
 }
 
 /// Warns if the mount that has just started serves a stand-in store instead of the real one.

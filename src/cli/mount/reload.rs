@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::ffi::OsString;
+use std::time::Duration;
 
 use super::args::MountArgs;
 use super::changes;
@@ -48,6 +49,12 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     }
     let mailbox = ReloadMailbox::of_process(supervisor.pid);
     mailbox.iter().try_for_each(ReloadMailbox::lock)?;
+    if args
+        .keeps_options_of
+        .is_some_and(|pid| pid != daemon.process.pid || daemon.process.has_ended(Duration::ZERO))
+    {
+        return Err(Error::new(Kind::Busy, "its daemon has just been replaced (try again)"));
+    }
     let status = status_of(daemon);
     let mut options =
         [running_options(daemon, &running_argv, &status), spelled::effective_options_for_display(argv, true)];

@@ -1,28 +1,51 @@
-//! `mount -o remount`: changes the kernel's options of an existing mount. The daemon is not involved.
+//! `mount -o remount`: sets the kernel's options of an existing mount, and reloads it as `fencefs reload` does.
 
+use std::ffi::OsString;
 use std::path::Path;
 
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_remount};
 
-use crate::cli::shared::mountpoint;
+use super::args::MountArgs;
+use super::changes::describe_option_changes;
+use super::options::kept::OptionsInForce;
+use super::options::spelled::effective_options_for_display;
+use crate::cli::EarlyExit;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
 
-/// Remounts `mountpoint` with these options. `nodev` always applies, and `nosuid` unless the options have `suid`.
-pub(super) fn run(mountpoint: &Path, kernel_options: &[String]) -> Result<()> {
-    let place = mountpoint::resolve(mountpoint)?;
-    let what = format!("cannot remount {}", place.display());
-    if mountinfo::fencefs_at(&place)?.is_none() {
-        return Err(Error::new(Kind::NotFound, format!("{what}: no fencefs is mounted there")));
+/// Remounts with `args`, which were parsed from `typed`. If only options of the kernel change, the daemon is not involved.
+pub(super) fn run(
+    args: &MountArgs,
+    typed: &[OsString],
+    reload: fn(&MountArgs, &[OsString]) -> Result<(), EarlyExit>,
+) -> Result<(), EarlyExit> {
+    let cannot = |e: Error| e.context(format!("cannot remount {}", args.mountpoint.display()));
+    let in_force = OptionsInForce::of_mount(&args.mountpoint).map_err(cannot)?;
+    let (merged, argv) = crate::cli::parse_reload(typed.to_vec(), &in_force)?;
+    let reload = || {
+        in_force.require_supervisor().map_err(cannot)?;
+        reload(&merged, &argv)
+    };
+    let mount = &in_force.mount;
+    let set_flags = || set_kernel_options(&mount.mountpoint, &args.kernel_options).map_err(cannot);
+    let [old, new] = [&in_force.argv, &argv].map(|argv| effective_options_for_display(argv, true));
+    if !describe_option_changes(&old, &new).is_empty() {
+        reload()?;
+        return Ok(set_flags()?);
     }
-    match mount_remount(&place, mount_flags_from_options(kernel_options), "") {
-        Ok(()) => Ok(()),
-        Err(Errno::BUSY) => {
-            let sentence = format!("{what}: files are open for writing (close them first)");
-            Err(Error::new(Kind::Busy, sentence))
-        }
-        Err(e) => Err(Error::os(what, e)),
+    set_flags()?;
+    let has_new_flags =
+        mountinfo::fencefs_at(&mount.mountpoint)?.is_some_and(|now| now.options != mount.options);
+    let has_nothing_to_apply = in_force.supervised_daemon.is_none() && merged.tenants.is_none();
+    if has_new_flags || has_nothing_to_apply { Ok(()) } else { reload() }
+}
+
+/// `nodev` always applies, and `nosuid` unless the options have `suid`.
+fn set_kernel_options(mountpoint: &Path, kernel_options: &[String]) -> Result<()> {
+    match mount_remount(mountpoint, mount_flags_from_options(kernel_options), "") {
+        Err(Errno::BUSY) => Err(Error::new(Kind::Busy, "files are open for writing (close them first)")),
+        done => done.map_err(|e| Error::os("the kernel refuses the options", e)),
     }
 }
 

@@ -52,7 +52,7 @@ pub(in crate::cli) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPa
         let why = if mount.source == store {
             format!(
                 "{} is mounted there already (`fencefs quota` changes its size; for other options use `systemctl reload` under systemd, else \
-                 add --reload, or unmount first)",
+                 `fencefs reload`, or unmount first)",
                 store.display()
             )
         } else {

@@ -19,7 +19,8 @@
 //! - Add `noauto,x-systemd.automount` to mount the cache at the first access instead of at boot.
 //! - If the Debian package is installed, you can write the type as `fencefs` instead of `fuse.fencefs`.
 //! - The option `suid` has no effect in fstab.
-//! - `mount -o remount,OPTION` changes only the options that the kernel handles, such as `ro` and `noexec`.
+//! - `mount -o remount` is a `fencefs reload` with the line's options, and fails if that needs a missing supervisor.
+//!   A remount that changes only options of the kernel, such as `ro` and `noexec`, does nothing else.
 
 use std::ffi::OsString;
 use std::io::Read;

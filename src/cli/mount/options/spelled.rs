@@ -49,11 +49,12 @@ fn daemon_args_for_option(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
     let values = matches.get_raw(id).into_iter().flatten();
     let words: Vec<OsString> = match long {
         "watchdog" if matches!(matches.get_one(id), Some(WatchdogLimit(None))) => Vec::new(),
-        // The supervisor may run in another directory than the command that reloads it.
-        "tenants" => values
-            .map(|file| with_prefix("tenants=", std::path::absolute(file).unwrap_or_else(|_| file.into())))
-            .collect(),
-        "attach-legacy" => values.rev().take(1).map(|dir| with_prefix("attach-legacy=", dir)).collect(),
+        // A daemon starts in another directory than the command. Of several paths, only the last counts.
+        "tenants" | "attach-legacy" | "require-drive" | "coordinator-file" | "log-file"
+        | "metrics-token-file" => {
+            let absolute = |path: &OsStr| std::path::absolute(path).unwrap_or_else(|_| path.into());
+            values.rev().take(1).map(|path| with_prefix(&format!("{long}="), absolute(path))).collect()
+        }
         _ if arg.get_action().takes_values() => {
             values.map(|value| with_prefix(&format!("{long}="), value)).collect()
         }
