@@ -15,8 +15,10 @@ mod tables;
 /// statmount. `os/memory.rs`: malloc_trim and mallopt. `cli/bench/calls.rs`: the result of close, and a mapped file.
 /// `os/lending.rs`: clone and mount_setattr. `os/quota.rs`: quotactl_fd, and an ioctl of btrfs. `os/direct.rs`: mincore.
 /// `os/speculation.rs`: the ioctls FIEMAP and FSGETXATTR. `os/backing.rs`: the number of a passthrough file.
-/// `os/shared_words.rs`: a mapped file.
-const UNSAFE_ALLOWED: [&str; 15] = [
+/// `os/shared_words.rs`: a mapped file. `os/inheritance.rs`: signals. `os/name_service.rs`: glibc's look-ups.
+const UNSAFE_ALLOWED: [&str; 17] = [
+    "os/inheritance.rs",
+    "os/name_service.rs",
     "os/backing.rs",
     "os/shared_words.rs",
     "cli/bench/calls.rs",

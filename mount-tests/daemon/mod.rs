@@ -3,6 +3,7 @@
 mod at_rest;
 mod awake;
 mod busy_hand_over;
+mod caller;
 mod cases;
 mod container;
 mod disk_faults;

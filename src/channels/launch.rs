@@ -19,6 +19,8 @@ pub(crate) const APPLIES_TENANTS_VARIABLE: &str = "FENCEFS_APPLY_TENANTS";
 pub(crate) const OPEN_BEFORE_CONNECTION_VARIABLE: &str = "FENCEFS_WAIT_FOR_TURN";
 /// Tells a daemon to serve a stand-in store. The value is the seconds until the drive is retried, a space and the cause.
 pub(crate) const DRIVE_OUTAGE_VARIABLE: &str = "FENCEFS_OUTAGE";
+/// The directory of the mount command, from which a daemon resolves relative paths in the settings for etcd.
+pub(crate) const START_DIRECTORY_VARIABLE: &str = "FENCEFS_STARTED_IN";
 
 /// The start of an outage's error text if the drive works, but every daemon for the store fails to start.
 pub(crate) const START_FAILURE_CAUSE_PREFIX: &str = "the daemon does not start: ";

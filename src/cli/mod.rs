@@ -108,6 +108,7 @@ pub fn tree() -> clap::Command {
 
 /// Parses the command line and runs it.
 pub fn main() -> ExitCode {
+    crate::os::inheritance::reset_signals();
     let status = run_and_print_error();
     outlet::flush_before_exit(if status == ExitCode::SUCCESS {
         outlet::EXIT_FLUSH_TIMEOUT

@@ -30,6 +30,8 @@ pub(crate) struct SupervisorSetup<'a> {
     pub(crate) lingers: bool,
     /// The descriptors that this process inherited. They stay open until the first daemon, which may read one, serves.
     pub(crate) inherited: Option<Inherited>,
+    /// The directory of the mount command. The supervisor has left it, so that its filesystem can be unmounted.
+    pub(crate) started_in: PathBuf,
 }
 
 /// Passes a mount's progress and readiness on to those who wait for it, such as the mount command and systemd.
@@ -45,6 +47,7 @@ impl SupervisorSetup<'_> {
     pub(super) fn daemon_command(&self, options: &SupervisedMountOptions, is_own_program: bool) -> Command {
         let program = if is_own_program { Path::new(OWN_PROGRAM) } else { &self.program };
         let mut command = service::command_without_manager_env(program);
+        command.env(launch::START_DIRECTORY_VARIABLE, &self.started_in);
         command.arg0(&self.program).arg("mount").args([&self.place.store, &self.place.mountpoint]);
         command
             .args(options.argv.iter().skip(3))

@@ -721,6 +721,8 @@ fn idle_while_successor_runs(
         return Ok(());
     }
     let mut words = std::env::args_os();
+    // The words may have relative paths. If they have none, the directory need not exist any more.
+    drop(std::env::set_current_dir(&setup.started_in));
     let failure = Command::new(&setup.program).arg0(words.next().unwrap_or_default()).args(words).exec();
     Err(Error::os("cannot take the mount back", failure))
 }

@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use rustix::process::{Resource, Rlimit};
 use signal_hook::iterator::Signals;
 
 use super::args::MountArgs;
@@ -74,7 +73,6 @@ pub(super) fn serve(
         PendingTenantsFile::read_for_starting_daemon(args, start.continues_mount, &mut files.tenants);
     // Bind the metrics port now, to fail early, unless a stand-in store's daemon may serve first and need the port.
     let metrics = if start.awaits_connection { None } else { bind_metrics_listener(args)? };
-    raise_open_file_limit();
     let is_off = || Error::new(Kind::Unsupported, "the mount has --no-lending");
     let users = if args.no_lending { Err(is_off()) } else { IdmapUserNamespace::new() };
     privileges::drop_unneeded_privileges(args.connection_from_supervisor().is_some());
@@ -320,13 +318,4 @@ fn dead_mounts_connection_or_detach(place: &MountPaths) -> Result<Option<u32>> {
         return Ok(None);
     }
     Ok(place.replaced)
-}
-
-/// Raises the limit of open files to the hard limit, since every open key costs a descriptor.
-fn raise_open_file_limit() {
-    let limit = rustix::process::getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    if let Err(e) = rustix::process::setrlimit(Resource::Nofile, raised) {
-        log::warn!("cannot raise the limit of open files from {:?}: {e}", limit.current);
-    }
 }

@@ -40,7 +40,7 @@ use crate::error::{Error, Kind, Result};
 use crate::ledger::EtcdLedger;
 use crate::os::device::{DEVICE, Inherited};
 use crate::os::privileges::{self, DOCKER_RUN_MOUNT_OPTIONS, is_root};
-use crate::os::{fusermount, kernel, memory, other_process};
+use crate::os::{fusermount, inheritance, kernel, memory, other_process};
 use crate::store::StoreRoot;
 use crate::supervision::place::MountPaths;
 use crate::supervision::running_daemon::RunningDaemon;
@@ -70,11 +70,12 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
     }
     require_drive(args)?;
     let mut underlay = UndoableMountpointChanges::default();
-    let run_here = |reporter: Arc<LifecycleReporter>| match args.supervise
-        && args.connection_from_supervisor().is_none()
-    {
-        true => supervise(args, daemon_argv, &reporter, inherited),
-        false => daemon::serve(args, daemon_argv, &reporter, inherited),
+    let run_here = |reporter: Arc<LifecycleReporter>| {
+        inheritance::lift_limits();
+        match args.supervise && args.connection_from_supervisor().is_none() {
+            true => supervise(args, daemon_argv, &reporter, inherited),
+            false => daemon::serve(args, daemon_argv, &reporter, inherited),
+        }
     };
     if args.ready_pipe {
         let ready = Arc::new(ParentPipe::take_from_stdout()?);
@@ -246,7 +247,9 @@ fn supervise(
         in_background: args.ready_pipe,
         lingers: args.take_over && !args.ready_pipe,
         inherited: Some(inherited),
+        started_in: std::env::current_dir().unwrap_or_else(|_| "/".into()),
     };
+    std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
     supervisor::run(setup, argv, running)
 }
 

@@ -20,6 +20,7 @@ use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use serde::{Deserialize, Serialize};
 
+use crate::channels::launch::START_DIRECTORY_VARIABLE;
 use crate::cli::os_error_mapper;
 use crate::config::{Again, Coordinator, CoordinatorWords};
 use crate::error::{Error, Kind, Result};
@@ -76,7 +77,9 @@ pub(in crate::cli) fn load_coordinator_caching_file(
     file: Option<&Path>,
     content: &mut Option<FileContent>,
 ) -> Result<Coordinator> {
-    let absolute = |path: &PathBuf| std::path::absolute(path).map_err(os_error_mapper("find", path));
+    let absolute = |path: &PathBuf| {
+        std::path::absolute(from_start_directory(path)).map_err(os_error_mapper("find", path))
+    };
     let file = file.map(Path::to_owned).or_else(|| words.file()).as_ref().map(absolute).transpose()?;
     let mut coordinator = combine_option_and_file(words.clone(), file.as_deref(), content)?;
     if let Coordinator::Etcd(settings) = &mut coordinator {
@@ -101,6 +104,11 @@ pub(in crate::cli) fn load_coordinator_caching_file(
     Ok(coordinator)
 }
 
+/// The path as the mount command meant it, also in a daemon whose supervisor has left that command's directory.
+fn from_start_directory(path: &Path) -> PathBuf {
+    Path::new(&std::env::var_os(START_DIRECTORY_VARIABLE).unwrap_or_default()).join(path)
+}
+
 /// Whether the path leads to the same file later, from another process: not what a shell passes as `<(...)`.
 fn is_rereadable(path: &Path) -> bool {
     path.is_file()
@@ -109,7 +117,9 @@ fn is_rereadable(path: &Path) -> bool {
 
 /// Whether the coordinator's file, if there is one, can be read again by another process. A pipe cannot.
 pub(in crate::cli) fn is_config_file_rereadable(words: &CoordinatorWords, file: Option<&Path>) -> bool {
-    file.map(Path::to_owned).or_else(|| words.file()).is_none_or(|path| is_rereadable(&path))
+    file.map(Path::to_owned)
+        .or_else(|| words.file())
+        .is_none_or(|path| is_rereadable(&from_start_directory(&path)))
 }
 
 fn combine_option_and_file(
