@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::harness::{BINARY, Builder, Mount, wait_until};
@@ -126,6 +126,25 @@ fn a_blocked_reader_takes_signals_and_holds_up_no_hand_over() {
     blocked.run("fd = feed(R)");
     remove(&m, "tenant=default");
     assert_eq!(blocked.run("keys(fd)"), json!([]));
+}
+
+#[test]
+fn the_command_can_be_stopped_while_it_waits() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = Builder::new().mount();
+    let mut events = Command::new(BINARY).arg("events").arg(&m.mnt).spawn().unwrap();
+    let read = |name: &str| std::fs::read_to_string(format!("/proc/{}/{name}", events.id())).unwrap();
+    let open = format!("ls -l /proc/{}/fd | grep -c .fencefs/events || true", events.id());
+    assert!(wait_until(PATIENCE, || m.shell(&open).ok().trim() == "1"));
+    // Only a wait outside FUSE lets a program stop or freeze at once.
+    assert!(wait_until(PATIENCE, || read("syscall").starts_with(&format!("{} ", libc::SYS_ppoll))));
+    kill_process(Pid::from_child(&events), Signal::STOP).unwrap();
+    assert!(wait_until(PATIENCE, || read("status").contains("(stopped)")));
+    kill_process(Pid::from_child(&events), Signal::CONT).unwrap();
+    m.umount();
+    assert!(events.wait().unwrap().success());
 }
 
 #[test]
