@@ -75,6 +75,23 @@ pub enum Kind {
     Io(i32),
 }
 
+/// What has left no room for a put.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shortage {
+    TenantQuota,
+    Reserves,
+    Pins,
+    Quota,
+    Disk,
+    StandIn,
+}
+
+impl Shortage {
+    /// The name of each cause in the status and the metrics, in the order of the variants.
+    pub(crate) const WORDS: [&'static str; 6] =
+        ["tenant_quota", "reserves", "pins", "quota", "disk", "stand_in"];
+}
+
 /// An error: its kind, a sentence for people, and what caused it.
 pub struct Error {
     kind: Kind,
@@ -82,6 +99,7 @@ pub struct Error {
     source: Option<io::Error>,
     remedy: RetryRemedy,
     is_of_coordinator: bool,
+    shortage: Option<Shortage>,
 }
 
 /// How a failed request can be retried. It is not part of [`Kind`], since users of the crate match that exhaustively.
@@ -104,6 +122,7 @@ impl Error {
             source: None,
             remedy: RetryRemedy::None,
             is_of_coordinator: false,
+            shortage: None,
         }
     }
 
@@ -132,6 +151,20 @@ impl Error {
         Error { is_of_coordinator: true, ..self }
     }
 
+    /// Names the cause of a lack of room, where the kind does not tell it.
+    pub(crate) fn for_lack_of(self, shortage: Shortage) -> Self {
+        Error { shortage: Some(shortage), ..self }
+    }
+
+    /// What has left no room, if that is why the operation failed.
+    pub(crate) fn shortage(&self) -> Option<Shortage> {
+        self.shortage.or(match self.kind {
+            Kind::TenantQuota => Some(Shortage::TenantQuota),
+            Kind::NoSpace if self.source.is_none() => Some(Shortage::Quota),
+            _ => self.is_full_disk().then_some(Shortage::Disk),
+        })
+    }
+
     pub(crate) fn is_coordinator_failure(&self) -> bool {
         self.is_of_coordinator
     }
@@ -154,6 +187,7 @@ impl Error {
             source: Some(source),
             remedy: RetryRemedy::None,
             is_of_coordinator: false,
+            shortage: None,
         }
     }
 

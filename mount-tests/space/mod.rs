@@ -11,5 +11,6 @@ mod never_evict;
 mod pins;
 mod quota;
 mod redirection;
+mod refusals;
 mod runaway;
 mod ttl;

@@ -89,6 +89,16 @@ tests:
           - {labels: '{alertname="FencefsNeverWritten",tenant="no-longer"}', value: 1}
   - interval: 1m
     input_series:
+      - {series: 'fencefs_tenant_refused_puts_total{tenant="starved",cause="reserves"}', values: 0x4 9+9x5}
+      - {series: 'fencefs_tenant_refused_puts_total{tenant="once",cause="quota"}', values: 0x6 1x3}
+      - {series: 'fencefs_tenant_refused_puts_total{tenant="no-drive",cause="stand_in"}', values: 0+9x10}
+    promql_expr_test:
+      - expr: count by (alertname, tenant, cause) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="FencefsPutsRefused",tenant="starved",cause="reserves"}', value: 1}
+  - interval: 1m
+    input_series:
       - {series: 'kube_daemonset_status_desired_number_scheduled{namespace="stuck",daemonset="fencefs"}', values: 30x20}
       - {series: 'kube_daemonset_status_updated_number_scheduled{namespace="stuck",daemonset="fencefs"}', values: 0x20}
       - {series: 'kube_daemonset_status_number_unavailable{namespace="stuck",daemonset="fencefs"}', values: 0x20}

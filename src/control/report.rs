@@ -64,6 +64,7 @@ use crate::long_step::{self, RecentlyAdvancedStep};
 use crate::os::kernel;
 use crate::scope::{Audience, HIDDEN_REMOVAL_ERROR};
 use crate::store::Store;
+use crate::store::counters::Reason;
 use crate::store::mooncake::attach::AttachedStatus;
 use crate::store::status::{TenantCounts, TenantStatus};
 
@@ -207,6 +208,15 @@ fn tenant_entry(store: &Store, tenant: &TenantStatus, counts: &TenantCounts) -> 
         read_bytes: Some(counts.traffic.read_bytes),
         written_bytes: counts.traffic.written_bytes,
         evicted_keys: counts.evicted_keys,
+        evictions: Reason::WORDS.map(str::to_owned).into_iter().zip(counts.evictions).collect(),
+        refused_puts: counts
+            .refusals
+            .by_cause()
+            .into_iter()
+            .map(|(cause, n)| (cause.to_owned(), n))
+            .collect(),
+        last_refusal: counts.refusals.last.map(|(_, cause)| cause.to_owned()),
+        last_refusal_ms: counts.refusals.last.map(|(ms, _)| ms),
         evicted_bytes: counts.evicted_bytes,
         evicted_unread_bytes: counts.traffic.evicted_unread_bytes,
         eviction_age_seconds: counts.traffic.eviction_age_seconds.summary(),
@@ -438,7 +448,12 @@ pub fn metrics(
         "Look-ups of missing keys, except those that belong to a create or a rename.",
         status.misses,
     );
-    m.counter("fencefs_publications_total", "Values published.", puts);
+    let publications = match totals.is_store() {
+        true => removals.store().counters.publications.load(Ordering::Relaxed),
+        false => counts.iter().map(|counts| counts.publications).sum(),
+    };
+    m.counter("fencefs_publications_total", "Values published.", publications);
+    m.counter("fencefs_puts_total", "Values published, or refused for lack of room.", puts);
     let mut evictions = m.counters("fencefs_evictions_total", "Keys evicted, by reason.");
     for (&reason, &n) in &status.evictions {
         evictions.sample(&[("reason", reason)], n);

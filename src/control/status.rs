@@ -37,7 +37,7 @@
 //! When the client library asks for a batch of keys, a missing name counts as a miss only the first time. It
 //! can count again after that key has been written, or after 65,536 other names have been missed.
 //!
-//! In `served`, `puts` is the number of values that were written and became visible. `ratio` is
+//! In `served`, `puts` is the number of values that became visible or were refused for lack of room. `ratio` is
 //! hits / (hits + puts), and is null if there has been neither a hit nor a put.
 //! `served.tenants` maps each tenant's name to that tenant's `ratio`, `hits` and `puts`.
 //!
@@ -258,6 +258,14 @@ pub(crate) struct TenantEntry {
     pub(crate) written_bytes: u64,
     /// How many keys were evicted for any reason, including expiry.
     pub(crate) evicted_keys: u64,
+    /// The tenant's part of the store's `evictions`.
+    pub(crate) evictions: BTreeMap<String, u64>,
+    /// How many puts were refused for lack of room, for each [cause](../capacity.md#refused-puts).
+    pub(crate) refused_puts: BTreeMap<String, u64>,
+    /// The cause of the latest refused put, or null.
+    pub(crate) last_refusal: Option<String>,
+    /// The time of `last_refusal`, or null.
+    pub(crate) last_refusal_ms: Option<u64>,
     /// The allocated bytes of the evicted keys.
     pub(crate) evicted_bytes: u64,
     /// The part of `evicted_bytes` that belonged to values that nobody read after they were written. Values

@@ -40,7 +40,18 @@ pub(super) fn add_tenant_metrics(m: &mut Metrics, store: &Store, status: &StoreS
     of_counts(m.counters("fencefs_tenant_hits_total", "Values opened for reading, by tenant."), |c| c.hits);
     let help = "Look-ups of missing keys, by tenant.";
     of_counts(m.counters("fencefs_tenant_misses_total", help), |c| c.misses);
-    of_counts(m.counters("fencefs_tenant_publications_total", "Values published, by tenant."), |c| c.puts);
+    of_counts(m.counters("fencefs_tenant_publications_total", "Values published, by tenant."), |c| {
+        c.publications
+    });
+    let help = "Values published, or refused for lack of room, by tenant.";
+    of_counts(m.counters("fencefs_tenant_puts_total", help), |c| c.puts);
+    let help = "Puts that were refused for lack of room, by tenant and cause.";
+    let mut family = m.counters("fencefs_tenant_refused_puts_total", help);
+    for (tenant, counts) in status.tenants.iter().zip(&counts) {
+        for (cause, n) in counts.refusals.by_cause() {
+            family.sample(&[("tenant", &tenant.name), ("cause", cause)], n);
+        }
+    }
     let help = "Lengths of the values opened for reading, by tenant; also with passthrough.";
     of_counts(m.counters("fencefs_tenant_read_bytes_total", help), |c| c.traffic.read_bytes);
     let help = "Lengths of the values published, and growth in place, by tenant; also with passthrough.";

@@ -6,7 +6,8 @@ use super::live::LiveMount;
 use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::shared::holders::read_proc_file;
 use crate::cli::shared::table::{count_with_noun, format_time_ago, now_ms};
-use crate::cli::shared::unit_file;
+use crate::cli::shared::{refusals, unit_file};
+use crate::control::status::TenantEntry;
 use crate::os::kernel::FuseKernelFeature;
 use crate::printable::shell_word;
 use crate::store::StandInCause;
@@ -15,6 +16,8 @@ use crate::store::status::STATE_OPENING;
 
 /// A tenant with this many misses is taken to be in use by an engine, since a person causes fewer by hand.
 const MIN_MISSES_IMPLYING_ENGINE: u64 = 20;
+/// A refused put is reported for this long.
+const RECENT_REFUSAL_MS: u64 = 10 * 60 * 1000;
 const ADD_PRESET_ADVICE: &str =
     "add --preset engines to the present options, remove those that cancel it, and reload";
 const UPGRADE_ADVICE: &str = "systemctl reload fencefs@NAME; without the unit, fencefs reload MOUNTPOINT";
@@ -226,13 +229,24 @@ pub(super) fn check_unit_config_file(live: &LiveMount, daemon: u32) -> Vec<Findi
         .collect()
 }
 
+/// Names the cause if one of the tenant's puts was refused lately. The check of the daemon's state reports a stand-in.
+fn recent_refusal_finding(tenant: &TenantEntry) -> Option<Finding> {
+    let now = now_ms();
+    let is_recent = now.saturating_sub(tenant.last_refusal_ms?) < RECENT_REFUSAL_MS;
+    let cause = tenant.last_refusal.as_deref().filter(|cause| is_recent && *cause != "stand_in")?;
+    let message = format!("tenant {} has had {}", tenant.name, refusals::describe(tenant, now)?);
+    Some(warning(message, refusals::explain(cause).1))
+}
+
 pub(super) fn check_tenant_traffic(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut totals = [0; 3];
     for (dir, tenant) in live.tenants() {
         let counts = [tenant.hits, tenant.misses, tenant.written_bytes];
         totals = std::array::from_fn(|at| counts[at].saturating_add(totals[at]));
-        if let [hits, misses @ (MIN_MISSES_IMPLYING_ENGINE..), 0] = counts {
+        if let Some(finding) = recent_refusal_finding(tenant) {
+            found.push(finding);
+        } else if let [hits, misses @ (MIN_MISSES_IMPLYING_ENGINE..), 0] = counts {
             let message = format!("{} had {misses} misses, but nothing was written to it", dir.display());
             let cure = format!(
                 "see that the engine's volume is not read-only, and run fencefs doctor {} --user USER",

@@ -12,6 +12,7 @@ pub(super) mod mountpoint;
 pub(super) mod outlet;
 pub(super) mod patience;
 pub(super) mod progress;
+pub(super) mod refusals;
 pub(super) mod removal;
 pub(super) mod root_acl;
 pub(super) mod shrink_warning;

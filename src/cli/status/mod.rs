@@ -11,6 +11,7 @@ mod sizing;
 mod tests;
 mod watch;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use serde_json::Value;
 use super::shared::control_client::{self, ControlClient, deserialize_reply, parse_status};
 use super::shared::daemon_progress::DaemonProgress;
 use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, HelperProcessTask};
+use super::shared::refusals;
 use super::shared::removal::{AppliedRemovalGenerations, FleetStoreEntry};
 use super::shared::table::{
     align_columns, count_with_noun, format_tenant_hit_percent, format_time_ago, hit_percent, now_ms, or_dash,
@@ -225,10 +227,16 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
         // An older daemon does not report its puts, which the rows above need, so the hits are compared with the misses.
         row("hits", status.hits.map(|hits| format_hit_ratio(hits, status.misses)));
     }
+    for tenant in &status.tenants {
+        let refused = refusals::describe(tenant, now_ms);
+        row("no room", refused.map(|it| escape_and_join_lines(&format!("tenant {}: {it}", tenant.name))));
+    }
     let policy = printable_line(&status.evict).map_or(String::new(), |policy| format!(" ({policy})"));
     row(
         "evicted",
-        status.evicted_keys.map(|n| count_with_noun(n, "key") + &policy + &format_eviction_reasons(status)),
+        status
+            .evicted_keys
+            .map(|n| count_with_noun(n, "key") + &policy + &format_eviction_reasons(&status.evictions)),
     );
     row("failed evictions", if_any(status.eviction_errors).map(|n| n.to_string()));
     row("quarantined", status.quarantined.map(|n| count_with_noun(n, "invalid record")));
@@ -297,8 +305,8 @@ fn format_hit_ratio(hits: u64, other_uses: u64) -> String {
 }
 
 /// Why keys were evicted: `: free space 1, quota 2`.
-fn format_eviction_reasons(status: &Status) -> String {
-    let counts = status.evictions.iter().filter(|(_, n)| **n > 0);
+fn format_eviction_reasons(evictions: &BTreeMap<String, u64>) -> String {
+    let counts = evictions.iter().filter(|(_, n)| **n > 0);
     let reasons: Vec<_> = counts.map(|(reason, n)| format!("{} {n}", reason.replace('_', " "))).collect();
     if reasons.is_empty() { String::new() } else { format!(": {}", reasons.join(", ")) }
 }
@@ -341,10 +349,16 @@ fn tenant_table(tenants: &[TenantEntry]) -> String {
     rows.extend(tenants.iter().map(|t| {
         let notes = [
             (t.evict == TenantEviction::Never.as_str()).then(|| "never evicts".to_owned()),
+            t.reserve_bytes.map(|bytes| format!("reserve {}", format_size(bytes))),
+            t.ttl_seconds.map(|seconds| format!("time to live {seconds} s")),
             (t.open_bytes > 0).then(|| format!("{} in open files", format_size(t.open_bytes))),
             (t.retained_bytes > 0).then(|| format!("{} retained", format_size(t.retained_bytes))),
             (t.refused_retentions > 0)
                 .then(|| count_with_noun(t.refused_retentions, "retention") + " refused"),
+            t.evictions
+                .values()
+                .any(|n| *n > 0)
+                .then(|| format!("evicted{}", format_eviction_reasons(&t.evictions))),
         ];
         let notes = notes.into_iter().flatten().collect::<Vec<_>>().join("  ");
         let used = format_size(t.bytes);

@@ -197,10 +197,13 @@ impl FileIo {
         match (handle.node_edited_in_place(), &handle.writing) {
             (Some(id), _) => {
                 let end = at.saturating_add(bytes);
+                let count = |e: &Error| {
+                    handle.writing.iter().for_each(|writing| writing.integrity.count_if_refused(e))
+                };
                 if handle.is_short_of_room {
-                    self.capacity.require_edited_size_within_quota(id, end)?;
+                    self.capacity.require_edited_size_within_quota(id, end).inspect_err(count)?;
                 }
-                self.capacity.grant_and_check_edit_growth(id, file, end)
+                self.capacity.grant_and_check_edit_growth(id, file, end).inspect_err(count)
             }
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;

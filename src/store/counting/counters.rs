@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::refusals::Refusals;
+
 /// Why a key was evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
@@ -60,9 +62,15 @@ pub struct Counters {
     pub removed_records: AtomicU64,
     /// Attempts at removals that failed.
     pub removal_failures: AtomicU64,
+    pub(crate) refusals: Refusals,
 }
 
 impl Counters {
+    /// The values that programs have tried to store, whether they were published or refused.
+    pub(crate) fn puts(&self) -> u64 {
+        self.publications.load(Ordering::Relaxed) + self.refusals.unpublished.load(Ordering::Relaxed)
+    }
+
     /// The sum of hits, misses, publications and renames: it grows while clients use the store.
     pub fn uses(&self) -> u64 {
         let of = |n: &AtomicU64| n.load(Ordering::Relaxed);

@@ -7,6 +7,7 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};
 
 use super::counters::Counters;
+use crate::error::Shortage;
 
 /// A type that gives access to the `Counters` of a store or a tenant.
 pub(crate) trait HasCounters: Send + Sync {
@@ -41,5 +42,19 @@ impl SharedCounters {
     /// Returns the counters. Once their owner is gone, it returns new ones that nobody reads.
     pub(crate) fn get(&self) -> Arc<dyn HasCounters> {
         self.0.get().and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(Counters::default()))
+    }
+}
+
+/// Counts refused puts for a tenant and for its store.
+#[derive(Debug)]
+pub(in crate::store) struct RefusalCounter {
+    pub(in crate::store) store: Arc<SharedCounters>,
+    pub(in crate::store) tenant: Arc<Counters>,
+}
+
+impl RefusalCounter {
+    pub(in crate::store) fn count(&self, cause: Shortage, is_published: bool) {
+        self.store.get().refusals.count(cause, is_published);
+        self.tenant.refusals.count(cause, is_published);
     }
 }

@@ -27,7 +27,7 @@ use super::SpaceMeter;
 use super::samples::sum_bytes_by_tenant;
 use crate::at_once::require_blocking_allowed;
 use crate::config::{format_size, limits};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, Shortage};
 use crate::os::FsSpace;
 use crate::store::disk::free_space::{free_bytes_kept_by_eviction, free_bytes_to_keep_for_growth};
 use crate::store::index::open_nodes::BytesByTenant;
@@ -267,7 +267,12 @@ impl SpaceMeter {
         self.errors.note_error_about(ErrorSubject::Keys(tenant), sentence.clone());
         let is_own_quota = shortage == OpenFileSpaceShortage::AboveQuota
             && holdings.total_bytes_of_open_files() <= holdings.quota_bytes;
-        Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence)
+        let error = Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence);
+        if shortage == OpenFileSpaceShortage::Reserves {
+            error.for_lack_of(Shortage::Reserves)
+        } else {
+            error
+        }
     }
 
     /// Refuses a tenant's new value or edit if the stored and deleted files that it keeps open exceed its quota.

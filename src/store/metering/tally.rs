@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::collections::HashSet;
 
 use super::SpaceMeter;
+use crate::error::Shortage;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
@@ -98,6 +99,19 @@ impl UnevictableBytesTally {
     /// The bytes that no put may evict or exceed the quota for: permanent pins and other tenants' reserves.
     pub(in crate::store) fn pins_and_reserves(&self) -> u64 {
         self.pinned + self.reserves
+    }
+
+    /// What to blame if a value of `bytes` finds no room in the store's quota. Pins or reserves are blamed if they alone
+    /// leave it no room, or take most of the quota.
+    pub(in crate::store) fn shortage(&self, bytes: u64, quota_bytes: u64) -> Shortage {
+        let kept = self.pins_and_reserves();
+        if bytes > quota_bytes || kept <= (quota_bytes - bytes).min(quota_bytes / 2) {
+            Shortage::Quota
+        } else if self.reserves >= self.pinned {
+            Shortage::Reserves
+        } else {
+            Shortage::Pins
+        }
     }
 
     /// The bytes that eviction cannot free, for the reason `obstacle` or a stronger one.

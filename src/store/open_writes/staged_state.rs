@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::growth_history::{FileSizeSample, GrowthHistory, LastGrowth};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, Shortage};
 use crate::os;
+use crate::store::counting::shared::RefusalCounter;
 use crate::store::disk::allocation::Allocation;
 use crate::store::disk::headroom::{AmpleFreeSpaceToken, FreeSpaceSampleState};
 use crate::sync::{self, AtomicU8, Mutex};
@@ -42,11 +43,33 @@ pub(crate) struct StagedState {
     is_readable: AtomicBool,
     /// The extended attributes whose last change was made by the value's own writer.
     own_attributes: Mutex<BTreeSet<String>>,
+    /// Set for a put, but not for the edit of an existing value.
+    refusals: Option<RefusalCounter>,
+    is_counted_as_refused: AtomicBool,
 }
 
 impl StagedState {
+    pub(in crate::store) fn of_put(refusals: RefusalCounter) -> StagedState {
+        StagedState { refusals: Some(refusals), ..StagedState::default() }
+    }
+
+    /// Counts this put as refused for `cause`, unless it is counted already.
+    pub(in crate::store) fn count_refusal(&self, cause: Shortage) {
+        if let Some(refusals) = &self.refusals
+            && !self.is_counted_as_refused.swap(true, Ordering::AcqRel)
+        {
+            refusals.count(cause, self.is_published());
+        }
+    }
+
+    /// Counts this put as refused if `error` is a lack of room.
+    pub(crate) fn count_if_refused(&self, error: &Error) {
+        error.shortage().into_iter().for_each(|cause| self.count_refusal(cause));
+    }
+
     /// Marks the value as incomplete. Later reads, writes, syncs and closes fail with the errno of the first cause.
     pub(crate) fn mark_failed_with_cause(&self, cause: &Error) {
+        self.count_if_refused(cause);
         if !self.has_failed() {
             self.loss.get_or_init(|| match cause.kind() {
                 kind @ (Kind::NoSpace | Kind::TenantQuota) => kind,
@@ -60,6 +83,7 @@ impl StagedState {
     /// Marks the value as incomplete for lack of room, unless a publication has claimed it.
     pub(in crate::store) fn fail_for_no_space_unless_claimed(&self, cause: &Error) {
         if self.marks.load(Ordering::Acquire) & FLAG_CLAIMED_FOR_PUBLICATION == 0 {
+            self.count_if_refused(cause);
             self.loss.get_or_init(|| cause.kind());
             self.mark_failed_unless_claimed();
         }
@@ -68,6 +92,7 @@ impl StagedState {
     /// Records that a request to extend the value was refused for lack of space. The value can still be published,
     /// unless its writer leaves it empty.
     pub(crate) fn note_growth_refused(&self, cause: &Error) {
+        self.count_if_refused(cause);
         if matches!(cause.kind(), Kind::NoSpace | Kind::TenantQuota) && !self.has_failed() {
             self.refusal.get_or_init(|| cause.kind());
         }

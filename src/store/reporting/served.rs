@@ -4,11 +4,11 @@
 //! recurrent state of every block, and puts only that of a prompt's last block.
 //!
 //! - Writing a temporary file and renaming it counts as one put.
+//! - A put that is refused for lack of room counts too, since its engine has computed the value.
 //! - A `touch` of a key is neither a hit nor a put.
 //! - If several ranks of an engine read the same file, each rank counts as one hit.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
@@ -56,7 +56,7 @@ impl StatusReporter {
         let puts = if is_of_tenant {
             counts.iter().map(|counts| counts.puts).sum()
         } else {
-            self.counters.get().publications.load(Ordering::Relaxed)
+            self.counters.get().puts()
         };
         let tenants = status.tenants.iter().zip(counts);
         HitRatioReport {

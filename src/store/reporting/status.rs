@@ -11,6 +11,7 @@ use crate::error::Result;
 use crate::key::Tenant;
 use crate::scope::Audience;
 use crate::store::counting::counters::{Counters, Reason};
+use crate::store::counting::refusals::RefusalCounts;
 use crate::store::counting::traffic::TenantTraffic;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
@@ -51,8 +52,12 @@ pub(crate) struct TenantCounts {
     pub(crate) hits: u64,
     /// Look-ups of missing keys since the store was opened.
     pub(crate) misses: u64,
-    /// Values published since the store was opened. The status has them in its member `served`.
+    /// Values published or refused. The status has them in its member `served`.
     pub(crate) puts: u64,
+    pub(crate) publications: u64,
+    pub(crate) refusals: RefusalCounts,
+    /// Keys evicted for each of [`Reason::WORDS`].
+    pub(crate) evictions: [u64; Reason::WORDS.len()],
     pub(crate) directories: u64,
     /// The part of the tenant's bytes that the records of its directories take.
     pub(crate) directory_bytes: u64,
@@ -247,7 +252,10 @@ impl StatusReporter {
                 was_cleared: tenant_epoch.fence.epoch().0 > 0,
                 hits: tenant_epoch.counters.hits.load(Ordering::Relaxed),
                 misses: tenant_epoch.counters.misses.load(Ordering::Relaxed),
-                puts: tenant_epoch.counters.publications.load(Ordering::Relaxed),
+                puts: tenant_epoch.counters.puts(),
+                publications: tenant_epoch.counters.publications.load(Ordering::Relaxed),
+                refusals: tenant_epoch.counters.refusals.read(),
+                evictions: tenant_epoch.counters.evictions.each_ref().map(|n| n.load(Ordering::Relaxed)),
                 directories: tally.map_or(0, |tally| tally.count),
                 directory_bytes: tally.map_or(0, |tally| tally.bytes),
                 open_bytes: index.open_bytes.total_bytes_of_tenant(tenant_epoch.number),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::SpaceAllocator;
 use crate::at_once::require_blocking_allowed;
 use crate::config::{format_size, limits};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, Shortage};
 use crate::os::FsSpace;
 use crate::scope::Scope;
 use crate::store::disk::free_space::{free_bytes_kept_by_eviction, nearly_full_threshold_bytes};
@@ -125,7 +125,7 @@ impl SpaceAllocator {
         let why = "a new file was refused because --min-free-inodes keeps the last inodes of the store's \
                    filesystem free; delete other files there, unpin keys, or lower --min-free-inodes";
         self.errors.note_error(why.to_owned());
-        Err(self.quotas.no_space_error(why))
+        Err(self.quotas.no_space_error(why).for_lack_of(Shortage::Disk))
     }
 
     /// Evicts until the disk has room for an allocation of `bytes`. Fails without evicting if even evicting every
@@ -316,7 +316,7 @@ impl SpaceAllocator {
     /// The error for a write that the backing filesystem has no room for.
     pub(in crate::store) fn no_disk_space_error(&self, why: &str) -> Error {
         self.report_min_free_refusal();
-        self.quotas.no_space_error(why)
+        self.quotas.no_space_error(why).for_lack_of(Shortage::Disk)
     }
 
     /// If `--min-free` is set, reports in the status and the log that it made a write fail. ENOSPC alone would mislead,

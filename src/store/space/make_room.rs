@@ -13,7 +13,7 @@ use crate::store::eviction::victims::EvictionRequester;
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::PutQueuePosition;
-use crate::store::metering::tally::PutNeedingSpace;
+use crate::store::metering::tally::{PutNeedingSpace, UnevictableBytesTally};
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
 impl SpaceAllocator {
@@ -41,7 +41,7 @@ impl SpaceAllocator {
             queued.record_shortfall_in_queue(&mut index, &states);
             drop(index);
             if self.is_put_sure_to_fail(state, remedy, put, adds) {
-                return Err(self.value_does_not_fit_error(state.level));
+                return Err(self.value_does_not_fit_error(state.level, put, adds));
             }
             require_blocking_allowed("eviction")?;
             let place = queued.join(&states);
@@ -72,7 +72,7 @@ impl SpaceAllocator {
                 PutStepAfterEviction::Sleep if queued.wait_for_free_space(level.limit, &states) => {}
                 PutStepAfterEviction::Refuse if queued.yield_to_later_overwrite(level.limit) => {}
                 PutStepAfterEviction::Sleep | PutStepAfterEviction::Refuse => {
-                    return Err(self.value_does_not_fit_error(level));
+                    return Err(self.value_does_not_fit_error(level, put, adds));
                 }
             }
         }
@@ -91,7 +91,7 @@ impl SpaceAllocator {
         drop(index);
         match next_limit_and_remedy(&states, bytes, has_reserve) {
             Some((state, remedy)) if self.is_put_sure_to_fail(state, remedy, put, adds) => {
-                Err(self.value_does_not_fit_error(state.level))
+                Err(self.value_does_not_fit_error(state.level, put, adds))
             }
             _ => Ok(()),
         }
@@ -185,13 +185,18 @@ impl SpaceAllocator {
         }
     }
 
-    fn value_does_not_fit_error(&self, level: EvictionGoal) -> Error {
+    fn value_does_not_fit_error(&self, level: EvictionGoal, put: PutNeedingSpace, adds: Usage) -> Error {
         const UNEVICTABLE_DATA_MESSAGE_PART: &str =
             "beside the pinned, reserved and open data that cannot be evicted";
         let Some(number) = level.limit.tenant() else {
-            return self
+            let error = self
                 .quotas
                 .no_space_error(&format!("the value does not fit {UNEVICTABLE_DATA_MESSAGE_PART}"));
+            if level.limit != CapacityLimit::Quota {
+                return error;
+            }
+            let kept = UnevictableBytesTally::from_totals(&self.index.lock(), level.limit, Some(put.tenant));
+            return error.for_lack_of(kept.shortage(adds.bytes, level.size));
         };
         let tenant = self.index.lock().tenants[number as usize].home.tenant.clone();
         let why = format!(

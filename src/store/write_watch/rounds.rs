@@ -46,7 +46,7 @@ use std::time::Instant;
 
 use super::WriteWatch;
 use crate::config::limits;
-use crate::error::Result;
+use crate::error::{Result, Shortage};
 use crate::os;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::metering::holdings::{OpenFileSpaceShortage, OpenFileSpaceSnapshot};
@@ -198,6 +198,7 @@ impl WriteWatch {
         {
             self.capacity.report_min_free_refusal();
             if risk.was_short && state.mark_failed_unless_claimed() {
+                state.count_refusal(Shortage::Disk);
                 log::warn!(
                     "a value will not be published: the disk was nearly full while the kernel wrote it"
                 );

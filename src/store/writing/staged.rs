@@ -9,6 +9,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
+use crate::store::counting::shared::RefusalCounter;
 use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StatedChecksum, StreamingChecksum};
 use crate::store::disk::owner::Owner;
 use crate::store::disk::ready_files::PrecreatedStagingFile;
@@ -307,6 +308,7 @@ impl ValueWriter {
         owner: Owner,
     ) -> Result<Staged> {
         self.stage_in_precreated_or_new_file(parent, name, kind, owner, || None)
+            .inspect_err(|e| self.count_if_refused(parent, e))
     }
 
     /// Makes room for a new directory in `parent`, or fails if its tenant may have no more.
@@ -327,6 +329,7 @@ impl ValueWriter {
             })
         };
         self.stage_in_precreated_or_new_file(parent, name, RecordKind::File, owner, ready)
+            .inspect_err(|e| self.count_if_refused(parent, e))
     }
 
     /// Creates a staging file in advance for the next temporary file, while a client is still writing its current value.
@@ -334,6 +337,17 @@ impl ValueWriter {
         if self.disk.has_ample_free_space() {
             self.disk.precreate_staging_file();
         }
+    }
+
+    /// Counts a refused put of the tenant of `parent`, if `error` is a lack of room. An engine's put may begin with a mkdir.
+    pub(in crate::store) fn count_if_refused(&self, parent: NodeId, error: &Error) {
+        let Some(cause) = error.shortage() else { return };
+        let counter = self.index.lock().tenant_of(parent).map(|tenant| self.refusal_counter(&tenant.home));
+        counter.iter().for_each(|counter| counter.count(cause, false));
+    }
+
+    fn refusal_counter(&self, tenant_epoch: &TenantEpoch) -> RefusalCounter {
+        RefusalCounter { store: Arc::clone(&self.counters), tenant: Arc::clone(&tenant_epoch.counters) }
     }
 
     /// Stages a value in the precreated file that `ready` returns, or in a new file if it returns `None`.
@@ -391,7 +405,7 @@ impl ValueWriter {
         let dir = made.or_else(|e| self.disk.staging().unlink(&staged_name).and(Err(e)))?;
         let node = self.index.lock().add_pending(parent, name, tenant_epoch.number, kind, dir);
         let file = Arc::new(file);
-        let state = Arc::new(StagedState::default());
+        let state = Arc::new(StagedState::of_put(self.refusal_counter(&tenant_epoch)));
         if kind == RecordKind::File {
             self.writes.add_staged(&tenant_epoch, node, &staged_name, &file, &state);
             self.meter.wake_file_size_sampler();

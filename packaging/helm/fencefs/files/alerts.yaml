@@ -130,6 +130,14 @@ groups:
         annotations:
           summary: "tenant {{ $labels.tenant }} on {{ $labels.instance }} is asked for keys, but nothing is written to it"
           action: "fencefs doctor MOUNTPOINT/{{ $labels.tenant }} --user USER says whether the engine's user can write"
+      - alert: FencefsPutsRefused
+        # The alerts on the drive and the store report a stand-in.
+        expr: increase(fencefs_tenant_refused_puts_total{cause!="stand_in"}[2m]) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "tenant {{ $labels.tenant }} on {{ $labels.instance }} finds no room for its puts (cause: {{ $labels.cause }})"
+          action: "fencefs doctor MOUNTPOINT explains the cause, and names the cure"
       - alert: FencefsTenantFull
         expr: fencefs_tenant_used_bytes > 0.98 * fencefs_tenant_quota_bytes and fencefs_tenant_quota_bytes > 0
         for: 30m
