@@ -175,6 +175,7 @@ fn a_stranger_learns_and_changes_nothing_through_any_file_command_or_ioctl() {
                 let line =
                     line.replace("=T", "=acme").replace("=G", "=2").replace("=S", &format!("={storage}"));
                 let reply = other.text(&format!("ask({top}, '{line}')"));
+                let reply = reply.replace(&format!(",\"command\":\"{line}\""), "");
                 // A refusal may repeat the name that the line gave.
                 let is_refused = reply.starts_with("{\"ok\":false");
                 assert!(is_refused || !line.contains("acme") && !line.contains("=2"), "{line}: {reply}");

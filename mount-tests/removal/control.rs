@@ -161,9 +161,9 @@ fn users_do_not_see_each_others_replies() {
         let latest = "read(R + '/.fencefs/control')";
         owner.run(&write("a"));
         wait_complete(m, "id=of-a");
-        // One who has asked nothing gets the status; of the owner's request there is no word.
+        // One who has asked nothing is told so; of the owner's request there is no word.
         let text = other.text(latest);
-        assert!(!text.contains("of-a") && text.contains("\"name\":\"fencefs\""), "{text}");
+        assert!(!text.contains("of-a") && text.contains("no reply for this user"), "{text}");
         other.run(&write("b"));
         wait_complete(m, "id=of-b");
         let last = |text: String| serde_json::from_str::<Value>(text.lines().last().unwrap()).unwrap();
@@ -171,6 +171,12 @@ fn users_do_not_see_each_others_replies() {
         assert!(wait_until(PATIENCE, || last(other.text(latest))["state"] == "complete"));
         assert_eq!(last(owner.text(latest))["tenant"], "a");
         assert_eq!(last(other.text(latest))["tenant"], "b");
+        let commands = |text: String| -> Vec<Value> {
+            text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["command"].clone()).collect()
+        };
+        assert_eq!(commands(owner.text(latest)), ["remove-all tenant=a id=of-a"; 2]);
+        let replies = m.shell("echo ' no  such\"' > $R/.fencefs/control || cat $R/.fencefs/control").ok();
+        assert_eq!(commands(replies), ["no such\""]);
     });
 }
 
@@ -301,15 +307,11 @@ fn a_tenants_control_file_speaks_of_that_tenant_alone() {
     each(|m| {
         two_tenants(m);
         let read = |of: &str| fs::read_to_string(m.mnt.join(of).join(".fencefs/control")).unwrap();
-        let named = |of: &str| -> Vec<String> {
-            let status: Value = serde_json::from_str(&read(of)).unwrap();
-            let tenants = status["tenants"].as_array().unwrap().clone();
-            tenants.iter().map(|t| t["name"].as_str().unwrap().to_owned()).collect()
-        };
-        assert_eq!(named("a"), ["a"], "before any command");
+        let error = |of: &str| serde_json::from_str::<Value>(&read(of)).unwrap()["error"].clone();
+        assert_eq!(error("a"), "ENODATA", "before any command");
         m.shell("echo 'epoch tenant=b' > $R/.fencefs/control").ok();
         assert!(read("").contains("\"tenant\":\"b\""));
-        assert_eq!(named("a"), ["a"], "the same user has asked at the root");
+        assert_eq!(error("a"), "ENODATA", "the same user has asked at the root");
         m.shell("echo 'epoch tenant=a' > $R/a/.fencefs/control").ok();
         assert!(read("a").contains("\"tenant\":\"a\""));
         assert!(read("").contains("\"tenant\":\"b\""));

@@ -23,7 +23,7 @@ fn no_way_of_copying_gives_an_empty_file() {
         peer.run("f = open(R + '/.fencefs/metrics', 'rb'); assert os.fstat(f.fileno()).st_size == len(f.read()); f.close()");
         m.shell("cd $R/.fencefs; [ \"$(tail -n 1 metrics)\" = \"$(cat metrics | tail -n 1)\" ]").ok();
         m.shell("cp $R/.fencefs/status $M/copy; grep -q storage_id $M/copy").ok();
-        m.shell("cp $R/.fencefs/control $W/copy; grep -q storage_id $W/copy").ok();
+        m.shell("cp $R/.fencefs/control $W/copy; grep -q ENODATA $W/copy").ok();
     });
 }
 

@@ -25,6 +25,8 @@ pub(crate) struct ControlCommandBatch {
     lines_before: usize,
     /// The number within `text` of the last line that was begun.
     line: usize,
+    /// The words of the line that is being carried out.
+    command: Option<String>,
     restrictions: MountRestrictions,
     replies: UnreadReplies,
 }
@@ -33,16 +35,21 @@ pub(crate) struct ControlCommandBatch {
 pub(crate) struct UnreadReplies {
     pub(crate) text: Vec<u8>,
     /// The removals that were accepted. Each gets a second reply when the attempt to carry it out ends.
-    pub(crate) removals: Vec<Generation>,
+    pub(crate) removals: Vec<AwaitedRemoval>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct AwaitedRemoval {
+    pub(crate) generation: Generation,
+    pub(crate) command: String,
 }
 
 impl UnreadReplies {
     /// Appends `line`, the second reply of a removal, once for each command that awaits it. Returns whether any did.
     pub(crate) fn append_removal_outcome(&mut self, generation: Generation, line: &str) -> bool {
         let before = self.removals.len();
-        self.removals.retain(|awaited| *awaited != generation);
-        for _ in self.removals.len()..before {
-            self.text.extend_from_slice(line.as_bytes());
+        for awaited in self.removals.extract_if(.., |awaited| awaited.generation == generation) {
+            self.text.extend_from_slice(reply::with_command(line, &awaited.command).as_bytes());
         }
         self.removals.len() < before
     }
@@ -54,7 +61,14 @@ impl ControlCommandBatch {
         lines_before: usize,
         restrictions: MountRestrictions,
     ) -> ControlCommandBatch {
-        ControlCommandBatch { text, lines_before, line: 0, restrictions, replies: UnreadReplies::default() }
+        ControlCommandBatch {
+            text,
+            lines_before,
+            line: 0,
+            command: None,
+            restrictions,
+            replies: UnreadReplies::default(),
+        }
     }
 
     /// Carries the remaining commands out, up to the first that fails or has to wait, and adds a reply for
@@ -77,9 +91,11 @@ impl ControlCommandBatch {
             // The last line waited for a removal. Succeed even if this control file's tenant was deleted meanwhile.
             return Ok(None);
         }
+        let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        self.command = lines.first().map(|(_, line)| words(line));
         let asker = asker.map_err(|e| self.add_failure_reply(self.line + 1, e, Map::new()))?;
         for (number, line) in lines {
-            self.line = number;
+            (self.line, self.command) = (number, Some(words(line)));
             let ran = self.run_line(removals, facts(&asker), &asker, line);
             if let Some(wait) = ran.map_err(|e| self.add_failure_reply(number, e, Map::new()))? {
                 return Ok(Some(wait));
@@ -91,7 +107,7 @@ impl ControlCommandBatch {
     /// Adds the second reply to a `remove-all` line that has waited for its removal, and returns the wait's outcome.
     pub(crate) fn add_reply_after_wait(&mut self, wait: &RemovalWait, outcome: Result<()>) -> Result<()> {
         outcome.map_err(|e| self.add_failure_reply(self.line, e, wait.latest_reply_fields()))?;
-        self.replies.text.extend_from_slice(reply::ok(&wait.latest_reply_fields()).as_bytes());
+        self.add_reply(reply::ok(&wait.latest_reply_fields()));
         Ok(())
     }
 
@@ -99,10 +115,15 @@ impl ControlCommandBatch {
         self.replies
     }
 
+    fn add_reply(&mut self, reply: String) {
+        let named = self.command.as_deref().map(|command| reply::with_command(&reply, command));
+        self.replies.text.extend_from_slice(named.unwrap_or(reply).as_bytes());
+    }
+
     /// Adds the reply of a line that has failed, and returns its error.
     fn add_failure_reply(&mut self, number: usize, error: Error, mut fields: Map<String, Value>) -> Error {
         fields.insert("line".to_owned(), Value::from(self.lines_before + number));
-        self.replies.text.extend_from_slice(reply::failure_of(&error, &fields).as_bytes());
+        self.add_reply(reply::failure_of(&error, &fields));
         error
     }
 
@@ -122,9 +143,13 @@ impl ControlCommandBatch {
         let command = parse_line(line, asker.audience.own_tenant())?;
         self.restrictions.require_allowed(&command)?;
         let (fields, wait) = execute_line(removals, facts, asker, &command)?;
-        self.replies.text.extend_from_slice(reply::ok(&fields).as_bytes());
+        self.add_reply(reply::ok(&fields));
         if let ControlLine::Command(Command::RemoveAll { .. }) = command {
-            self.replies.removals.extend(fields.get("generation").and_then(Value::as_u64).map(Generation));
+            let generation = fields.get("generation").and_then(Value::as_u64).map(Generation);
+            let awaited = generation.zip(self.command.clone());
+            self.replies
+                .removals
+                .extend(awaited.map(|(generation, command)| AwaitedRemoval { generation, command }));
         }
         Ok(wait)
     }

@@ -6,7 +6,8 @@
 //!
 //! The reply to a command is one line of JSON. A success looks like `{"ok":true,...}`, and a failure like
 //! `{"ok":false,"error":"EINVAL","code":"EINVAL","message":"...","line":3}`. The member `line` tells which
-//! command failed: it counts the lines that were written to this open file, starting at 1.
+//! command failed: it counts the lines that were written to this open file, starting at 1. The member `command`
+//! repeats the line that the reply answers, if that line could be read. The commands of `fencefs` leave it out.
 //!
 //! A successful reply has these further members:
 //!
@@ -116,6 +117,12 @@ pub fn failure_of(error: &Error, fields: &Map<String, Value>) -> String {
     ];
     let what = fields.iter().map(|(name, value)| (name.as_str(), value));
     format_reply_line(false, why.iter().map(|(name, value)| (*name, value)).chain(what))
+}
+
+/// Adds the member `command` to a reply.
+pub(crate) fn with_command(reply: &str, command: &str) -> String {
+    let members = reply.strip_suffix("}\n").unwrap_or(reply);
+    format!("{members},\"command\":{}}}\n", printable::line(&Value::from(command).to_string()))
 }
 
 /// Builds one reply. JSON escapes every control character, so the only newline is the last byte.

@@ -112,7 +112,11 @@ pub(in crate::cli) fn fuzz_parse(line: &str) -> bool {
 impl<T: DeserializeOwned> Reply<T> {
     pub(in crate::cli) fn parse(line: &str) -> Result<Self> {
         match serde_json::from_str(line) {
-            Ok(object @ Value::Object(_)) => Reply::from_object(object),
+            Ok(Value::Object(mut members)) => {
+                // The line was this program's own, and is no part of its result.
+                members.remove("command");
+                Reply::from_object(members.into())
+            }
             _ => Err(Error::new(
                 Kind::Corrupt,
                 format!("the daemon's reply is not a JSON object: {:?}", line.trim_end()),
@@ -124,7 +128,7 @@ impl<T: DeserializeOwned> Reply<T> {
         Ok(Reply { outcome: deserialize_reply(&object)?, members: deserialize_reply(&object)?, object })
     }
 
-    /// The reply as the daemon sent it, one line.
+    /// The reply as one line.
     pub(in crate::cli) fn json_line(&self) -> String {
         format!("{}\n", self.object)
     }

@@ -80,7 +80,7 @@ impl VirtualFiles {
 
     fn finish_command_batch(self: &Arc<Self>, running: RunningCommandBatch, done: Result<()>) {
         let replies = running.batch.into_replies();
-        let awaited = replies.removals.clone();
+        let awaited: Vec<_> = replies.removals.iter().map(|it| it.generation).collect();
         self.streams.add_replies(
             running.fh.0,
             ControlFileUser { uid: running.who.uid, file: running.file.user_visible_inode_number() },

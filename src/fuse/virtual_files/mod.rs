@@ -331,15 +331,11 @@ impl VirtualFiles {
         self.run_unterminated_command_then(who, v, fh, move |files, ended| match ended {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
-                // A tenant's control file shows only that tenant's status, which is empty if the tenant is gone.
-                let status = || files.audience(who, v).and_then(|audience| files.status_text(&audience));
-                let fresh = || status().unwrap_or_default();
                 files.streams.read_replies(
                     fh.0,
                     ControlFileUser { uid: who.uid, file: v.user_visible_inode_number() },
                     size,
                     waits,
-                    fresh,
                     reply,
                 );
             }

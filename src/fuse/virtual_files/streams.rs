@@ -22,7 +22,7 @@
 //! - While a program has the control file open for writing, the kernel sees another file at its path. A lock
 //!   on the file then excludes nobody, and a mount on top of it drops off, as at a reload. Lock or cover the
 //!   directory `.fencefs` instead.
-//! - A fresh open by a user who has written nothing reads the status object. The daemon keeps the latest
+//! - A fresh open by a user who has written nothing reads a reply with the error ENODATA. The daemon keeps the latest
 //!   replies for the 1,024 most recent combinations of user and control file.
 //! - A user never sees the replies to another user's commands.
 //! - If the daemon still owes the reply that reports a removal's result, a read blocks. It fails with EINTR
@@ -54,7 +54,8 @@ use super::twins::ControlFileWriterInodes;
 use crate::config::limits;
 use crate::control::batch::{MAX_UNREAD_REPLY_BYTES, UnreadReplies, removal_outcome_reply};
 use crate::control::command::{count_newlines, ends_in_unterminated_wait_command, whole_lines};
-use crate::error::Result;
+use crate::control::reply;
+use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::ledger::{RequestName, RequestState};
@@ -114,6 +115,12 @@ impl OpenVirtualFile {
         }
         taken
     }
+}
+
+fn no_reply() -> Vec<u8> {
+    let why =
+        "this daemon has no reply for this user; after a command under sudo, read the file under sudo too";
+    reply::failure(&Error::new(Kind::NoAttribute, why)).into_bytes()
 }
 
 struct OpenVirtualFileTables {
@@ -284,24 +291,23 @@ impl OpenVirtualFiles {
         reply.data(&text[from..to]);
     }
 
-    /// Reads a control file's replies. A user who has written no command yet gets the text that `fresh` returns.
+    /// Reads a control file's replies. A user who has written no command yet is told so.
     pub(super) fn read_replies(
         &self,
         handle: u64,
         asker: ControlFileUser,
         size: u32,
         waits: bool,
-        fresh: impl FnOnce() -> Vec<u8>,
         reply: ReplyData,
     ) {
         let begun = self.tables.lock().streams.get(&handle).map(|s| s.begun);
         if begun == Some(false) && self.require_room_for_more_text(handle).is_err() {
             return reply.error(Errno::EBUSY);
         }
-        let fresh = if begun == Some(false) { Some(fresh()) } else { None };
         let seen = self.reads.change_notification_count();
         let mut tables = self.tables.lock();
-        let latest = fresh.map(|fresh| tables.latest.peek(&asker).map_or(fresh, |l| l.text.clone()));
+        let latest = (begun == Some(false))
+            .then(|| tables.latest.peek(&asker).map_or_else(no_reply, |l| l.text.clone()));
         let Some(stream) = tables.streams.get_mut(&handle) else { return reply.error(Errno::EBADF) };
         if let (false, Some(latest)) = (stream.begun, latest) {
             stream.begun = true;
@@ -358,7 +364,7 @@ impl OpenVirtualFiles {
         let tables = self.tables.lock();
         let mut all =
             tables.streams.values().map(|s| &s.replies).chain(tables.latest.iter().map(|(_, latest)| latest));
-        all.any(|replies| replies.removals.contains(&generation))
+        all.any(|replies| replies.removals.iter().any(|it| it.generation == generation))
     }
 
     /// Adds `line`, the result of an attempt at a removal, to all replies that wait for it.
@@ -450,38 +456,43 @@ fn report_removal_result(files: &VirtualFiles, generation: Generation) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::control::batch::AwaitedRemoval;
 
     fn asker(uid: u32, file: u64) -> ControlFileUser {
         ControlFileUser { uid, file }
     }
 
     fn waiting(text: &str, removals: &[u64]) -> UnreadReplies {
-        let removals = removals.iter().map(|n| Generation(*n)).collect();
+        let removals = removals
+            .iter()
+            .map(|n| AwaitedRemoval { generation: Generation(*n), command: format!("c{n}") })
+            .collect();
         UnreadReplies { text: text.into(), removals }
     }
 
     #[test]
     fn an_end_is_told_once_for_each_time_it_is_awaited() {
         let streams = OpenVirtualFiles::new(Incarnation::default(), &Timer::start().unwrap());
+        let [end_1, end_2] = [1, 2].map(|n| format!("{{{n},\"command\":\"c{n}\"}}\n"));
         let one = streams.open(0, Reader::default(), 1, None);
         let other = streams.open(0, Reader::default(), 1, None);
         streams.add_replies(one, asker(7, 1), waiting("a\n", &[1, 2, 1]));
         streams.add_replies(other, asker(8, 1), waiting("b\n", &[2]));
         assert!(streams.is_removal_awaited(Generation(1)));
-        streams.add_removal_result(Generation(1), "end 1\n");
-        streams.add_removal_result(Generation(1), "end 1 again\n");
+        streams.add_removal_result(Generation(1), "{1}\n");
+        streams.add_removal_result(Generation(1), "{again}\n");
         assert!(!streams.is_removal_awaited(Generation(1)));
         let text = |handle| String::from_utf8(streams.tables.lock().streams[&handle].replies.text.clone());
-        assert_eq!(text(one).unwrap(), "a\nend 1\nend 1\n");
+        assert_eq!(text(one).unwrap(), format!("a\n{end_1}{end_1}"));
         assert_eq!(text(other).unwrap(), "b\n");
-        streams.add_removal_result(Generation(2), "end 2\n");
-        assert_eq!(text(one).unwrap(), "a\nend 1\nend 1\nend 2\n");
+        streams.add_removal_result(Generation(2), "{2}\n");
+        assert_eq!(text(one).unwrap(), format!("a\n{end_1}{end_1}{end_2}"));
         let latest = |uid| {
             String::from_utf8(streams.tables.lock().latest.peek(&asker(uid, 1)).unwrap().text.clone())
                 .unwrap()
         };
-        assert_eq!(latest(7), "a\nend 1\nend 1\nend 2\n");
-        assert_eq!(latest(8), "b\nend 2\n");
+        assert_eq!(latest(7), format!("a\n{end_1}{end_1}{end_2}"));
+        assert_eq!(latest(8), format!("b\n{end_2}"));
     }
 
     /// Simulates an operator who sends a command to the control file of each of many tenants. The newest replies must stay.
