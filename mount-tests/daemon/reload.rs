@@ -125,6 +125,37 @@ fn a_remount_is_a_reload_or_fails() {
     remount(&unsupervised, "size=100M").ok();
 }
 
+#[test]
+fn the_counts_survive_a_reload_and_start_anew_after_a_crash() {
+    if !can_hand_over() {
+        return;
+    }
+    // With `--max-wait 0s`, the counts pass through a stand-in.
+    for options in [&["--size=8M"][..], &["--size=8M", "--max-wait=0s"]] {
+        let m = Builder::new().size("8M").mount();
+        m.peer().run("write(M + '/k', b'v'); [read(M + '/k') for _ in range(2100)]");
+        m.shell("refused 'No space' dd if=/dev/zero of=$M/large bs=9M count=1").ok();
+        m.control("evict to=0").0.unwrap();
+        let counts = || {
+            let status = m.status();
+            let tenant =
+                ["refused_puts", "last_refusal_ms", "read_bytes", "evictions", "eviction_age_seconds"];
+            let store = ["counts_since_ms", "served", "sizing", "evicted_keys"];
+            (store.map(|name| status[name].clone()), tenant.map(|name| status["tenants"][0][name].clone()))
+        };
+        let before = counts();
+        assert!(before.0[2]["hit_ratio"].is_number() && before.1[1].is_number(), "{before:?}");
+        reload(&m, options).ok();
+        assert!(wait_until(PATIENCE, || m.status()["state"] == "ready"));
+        assert_eq!(counts(), before, "{options:?}");
+        if options.len() == 1 {
+            kill(&m);
+            assert_eq!(m.status_number("hits"), 0);
+            assert!(m.status_number("counts_since_ms") > before.0[0].as_u64().unwrap());
+        }
+    }
+}
+
 /// Each new thread can leave a stack and a heap of its own in the supervisor's memory.
 #[test]
 fn only_a_reload_with_another_limit_starts_a_new_watchdog() {

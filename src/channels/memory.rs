@@ -18,6 +18,8 @@ pub(crate) const UNLIMITED_RESTARTS_MEMFD: &str = "fencefs-no-limit";
 pub(crate) const STORE_OUTLINE_MEMFD: &str = "fencefs-outline";
 /// The tenants file and the coordinator's file in force, as JSON. The supervisor makes it, and its daemons write it.
 pub(crate) const CONFIG_FILES_MEMFD: &str = "fencefs-files";
+/// The counts that a daemon leaves for the next one, as JSON. The supervisor makes it, and its daemons write it.
+pub(crate) const COUNTS_MEMFD: &str = "fencefs-counts";
 /// The supervisor writes a byte to this file before it stops its daemon, which can thus tell who has sent the signal.
 pub(crate) const STOP_NOTICE_MEMFD: &str = "fencefs-stopping";
 

@@ -122,6 +122,7 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
             .zip(&counts)
             .map(|(it, counts)| tenant_entry(store, it, counts))
             .collect(),
+        counts_since_ms: Some(store.counters.since_ms.load(Ordering::Relaxed)),
         hits: Some(of_store.hits),
         misses: of_store.misses,
         sizing: Some(store.hits().hit_ratio_estimates(audience)),

@@ -6,7 +6,8 @@
 //!
 //! # Notes (docs/reference/status.md)
 //!
-//! Counts start at 0 each time a daemon starts, which includes a restart or upgrade under a running mount.
+//! The counts of traffic and evictions cover the time from `counts_since_ms` on. They survive a reload, and start at 0 with
+//! a new mount or supervisor, and after a crash. The counts of errors and `refused_loans` start at 0 with each daemon.
 //! Sizes are the bytes that are allocated on disk. A member whose name ends in `_ms` is a time in
 //! milliseconds since 1970.
 //!
@@ -124,6 +125,8 @@ pub(crate) struct Status {
     /// One object for each tenant, sorted by name.
     pub(crate) tenants: Vec<TenantEntry>,
 
+    /// The time from which the hits, puts, misses and evictions are counted.
+    pub(crate) counts_since_ms: Option<u64>,
     /// How many times a value was opened for reading. An open with O_RDWR counts only if the value is
     /// unchanged when it is closed.
     pub(crate) hits: Option<u64>,
@@ -275,7 +278,7 @@ pub(crate) struct TenantEntry {
     /// `{count, mean, max}`. It is null until the first eviction. Values in an attached Mooncake directory
     /// are left out.
     pub(crate) eviction_age_seconds: Option<AgeSummary>,
-    /// How many requests to retain keys found no room in this tenant, since the daemon started. A request to
+    /// How many requests to retain keys found no room in this tenant. A request to
     /// the daemon counts once, however many keys it names. An adapter makes several requests for one prompt.
     pub(crate) refused_retentions: u64,
     /// How often the daemon has refused to lend to the client library since it started, by reason: `private` for a

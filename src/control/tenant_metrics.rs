@@ -60,7 +60,7 @@ pub(super) fn add_tenant_metrics(m: &mut Metrics, store: &Store, status: &StoreS
     let help = "Allocated bytes of evicted values, by tenant.";
     of_counts(m.counters("fencefs_tenant_evicted_bytes_total", help), |c| c.evicted_bytes);
     let help =
-        "Allocated bytes of values published since the daemon started and evicted without a hit, by tenant.";
+        "Allocated bytes of values that one daemon both published and evicted without a hit, by tenant.";
     of_counts(m.counters("fencefs_tenant_evicted_unread_bytes_total", help), |c| {
         c.traffic.evicted_unread_bytes
     });

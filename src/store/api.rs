@@ -302,7 +302,7 @@ impl Store {
             run_state: base.run_state,
             settings: base.settings,
             shared_counters: base.counters,
-            counters: Counters::default(),
+            counters: Counters::starting_now(),
             root: base.root,
         });
         store.shared_counters.set_owner(&store);

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::live::LiveMount;
 use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::shared::holders::read_proc_file;
-use crate::cli::shared::table::{count_with_noun, format_time_ago, now_ms};
+use crate::cli::shared::table::{count_with_noun, counted_period, format_time_ago, now_ms};
 use crate::cli::shared::{refusals, unit_file};
 use crate::control::status::TenantEntry;
 use crate::os::kernel::FuseKernelFeature;
@@ -258,8 +258,11 @@ pub(super) fn check_tenant_traffic(live: &LiveMount) -> Vec<Finding> {
     if found.is_empty() {
         let hits = count_with_noun(totals[0], "hit");
         let written = crate::config::format_size(totals[2]);
-        found
-            .push(ok(format!("{hits}, {} missed and {written} written since the daemon's start", totals[1])));
+        found.push(ok(format!(
+            "{hits}, {} missed and {written} written {}",
+            totals[1],
+            counted_period(live.status)
+        )));
     }
     found
 }

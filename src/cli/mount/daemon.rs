@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use signal_hook::iterator::Signals;
 
 use super::args::MountArgs;
+use super::counts_file::CountsFile;
 use super::in_force::AppliedConfigFileContents;
 use super::on_signal::SignalHandler;
 use super::options::spelled;
@@ -159,6 +160,8 @@ impl Daemon<'_> {
         let caught = signals::catch_stop_signals_and(
             connection.map_or(&[], |_| &[signals::HAND_OVER, signals::RELOAD_IN_PLACE]),
         )?;
+        let counts =
+            connection.and_then(|_| CountsFile::continue_in(self.store(), self.served.is_stand_in()));
         let mount = self.mount(takeover)?;
         // Keep the reply to FUSE_INIT in a memfd until the mount ends, for a supervisor that takes the mount over.
         let _answer = mount
@@ -197,8 +200,12 @@ impl Daemon<'_> {
             }
         };
         log::info!("serving {} at {}", self.place.store.display(), self.place.mountpoint.display());
+        counts.iter().for_each(CountsFile::empty);
         let ran = mount.run();
         drop(scrapes);
+        if let Some(counts) = counts.filter(|_| stopper.has_handed_over_connection()) {
+            counts.save(self.store());
+        }
         signals.close();
         if signal_thread.join().is_err() {
             log::error!("the signal thread panicked");

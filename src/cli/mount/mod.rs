@@ -3,6 +3,7 @@
 pub(super) mod args;
 mod background;
 mod changes;
+mod counts_file;
 mod daemon;
 mod dead_mounts;
 mod drive;

@@ -49,6 +49,12 @@ pub(in crate::cli) fn format_time_ago(moment_ms: u64, now_ms: u64) -> String {
     }
 }
 
+/// The period that the counts of a status cover, such as `in the last 3 h`. A daemon up to version 0.8 counts from its start.
+pub(in crate::cli) fn counted_period(status: &Status) -> String {
+    let length = status.counts_since_ms.map(|since| format_time_ago(since, now_ms()));
+    length.map_or("in this daemon".to_owned(), |length| format!("in the last {length}"))
+}
+
 pub(in crate::cli) fn now_ms() -> u64 {
     Timespec::now().millis()
 }

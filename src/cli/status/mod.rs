@@ -6,6 +6,7 @@
 //! Together with `--check`, it prints the daemon's reply to the command `check`.
 
 mod alive;
+mod lines;
 mod sizing;
 #[cfg(test)]
 mod tests;
@@ -57,7 +58,7 @@ pub(super) struct StatusArgs {
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     /// Refresh the status every second. On a terminal, the display has bars. Set the environment variable
-    /// NO_COLOR to turn its colours off
+    /// NO_COLOR to turn its colours off. In a pipe, each line has the traffic of one second
     #[arg(short, long)]
     watch: bool,
     /// Estimate what the hit ratio would be at half, twice, four and eight times the quota, from the traffic
@@ -99,8 +100,9 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), EarlyExit> {
         control_client::warn_if_from_stand_in_store(&status);
         return Ok(print(sizing::render(&status, args.json)?)?);
     }
-    if args.watch && !args.json && watch::terminal_supports_live_view() {
-        return Ok(watch::run(&args.mountpoint)?);
+    if args.watch && !args.json {
+        let run = if watch::terminal_supports_live_view() { watch::run } else { lines::run };
+        return Ok(run(&args.mountpoint)?);
     }
     loop {
         let mut object: Value = control_client::status(&args.mountpoint)?;
@@ -218,6 +220,7 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
     let directories = |n| format!("{n} ({})", format_size(status.directory_bytes));
     row("directories", if_any(status.directories).map(directories));
     row("staged", status.staged_bytes.map(format_size));
+    row("counting since", ago(status.counts_since_ms).map(|ago| format!("{ago} ago")));
     if let Some(served) = status.served.as_ref().map(|served| &served.whole) {
         let hits = format_hit_ratio(served.hits, served.puts);
         let puts = count_with_noun(served.puts, "put");

@@ -15,13 +15,15 @@ use signal_hook::consts::{SIGINT, SIGWINCH};
 use crate::channels::signals;
 use crate::cli::print_unescaped;
 use crate::cli::shared::control_client;
-use crate::cli::shared::table::{count_with_noun, format_tenant_hit_percent, or_dash, printable_line};
+use crate::cli::shared::table::{
+    count_with_noun, counted_period, format_tenant_hit_percent, or_dash, printable_line,
+};
 use crate::config::format_size;
 use crate::control::status::{Status, TenantEntry};
 use crate::error::{Error, Result};
 use crate::printable::escape_and_join_lines;
 
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The columns and rows that are assumed if the terminal does not report its size.
 const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 /// The width of the longest label that is not a tenant's name.
@@ -167,23 +169,27 @@ fn frame_with_redraw_escapes(lines: &[String]) -> String {
 
 /// The rates per second between the last two readings of the status.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-struct StatusRatesPerSecond {
-    hits: f64,
-    puts: f64,
+pub(super) struct StatusRatesPerSecond {
+    pub(super) hits: f64,
+    pub(super) puts: f64,
+    pub(super) refusals: f64,
     misses: f64,
-    evictions: f64,
-    read_bytes: f64,
-    written_bytes: f64,
+    pub(super) evictions: f64,
+    pub(super) read_bytes: f64,
+    pub(super) written_bytes: f64,
 }
 
 impl StatusRatesPerSecond {
-    fn between(before: &Status, now: &Status, seconds: f64) -> Self {
+    pub(super) fn between(before: &Status, now: &Status, seconds: f64) -> Self {
         // The subtraction saturates, since a restarted daemon counts from zero again.
         let rate =
             |count: fn(&Status) -> u64| count(now).saturating_sub(count(before)) as f64 / seconds.max(0.001);
         StatusRatesPerSecond {
             hits: rate(|it| it.hits.unwrap_or(0)),
             puts: rate(|it| it.served.as_ref().map_or(0, |served| served.whole.puts)),
+            refusals: rate(|it| {
+                it.tenants.iter().flat_map(|t| t.refused_puts.values()).copied().fold(0, u64::saturating_add)
+            }),
             misses: rate(|it| it.misses),
             evictions: rate(|it| it.evicted_keys.unwrap_or(0)),
             read_bytes: rate(|it| {
@@ -303,7 +309,7 @@ fn render_frame(
     lines.iter().map(|line| cut_to_columns(line, columns)).collect()
 }
 
-/// The hit ratio since the last reading, or since the mount if nothing was used meanwhile, and the text beside its bar.
+/// The hit ratio since the last reading, or that of all counts if nothing was used meanwhile, and the text beside its bar.
 fn hit_ratio(status: &Status, rates: StatusRatesPerSecond) -> (f64, String) {
     let (others, other_rate, other_total) = match &status.served {
         Some(served) => ("puts", rates.puts, served.whole.puts),
@@ -311,9 +317,9 @@ fn hit_ratio(status: &Status, rates: StatusRatesPerSecond) -> (f64, String) {
         None => ("misses", rates.misses, status.misses),
     };
     let (hits, other_uses, since) = if rates.hits + other_rate > 0.0 {
-        (rates.hits, other_rate, "")
+        (rates.hits, other_rate, String::new())
     } else {
-        (status.hits.unwrap_or(0) as f64, other_total as f64, " since the mount")
+        (status.hits.unwrap_or(0) as f64, other_total as f64, format!(" {}", counted_period(status)))
     };
     let ratio = hits / (hits + other_uses).max(1e-9);
     (ratio, format!("{:.0} %{since}, {:.0} hits/s, {other_rate:.0} {others}/s", ratio * 100.0, rates.hits))
@@ -402,7 +408,7 @@ mod tests {
                 "fencefs /m  ready  passthrough, lru, 1",
                 "",
                 "used       ######..................  25 % (1 KiB of 4 KiB), 3 keys",
-                "hit ratio  ##################......  75 % since the mount, 0 hits/s, 0 misses/s",
+                "hit ratio  ##################......  75 % in this daemon, 0 hits/s, 0 misses/s",
                 "evictions  0/s, 5 in all, staged 0 B, pinned 0 B",
                 "removals   1 pending, generation 7",
                 "",
@@ -439,11 +445,12 @@ mod tests {
     fn the_hit_ratio_is_of_hits_and_puts() {
         let with_puts = |puts: u64| {
             let served = serde_json::json!({"puts": puts, "tenants": {"a": {"hits": 1, "puts": 3}}});
-            Status { served: deserialize_reply(&served).unwrap(), ..status() }
+            let counts_since_ms = Some(crate::cli::shared::table::now_ms() - 3 * 3_600_000 - 60_000);
+            Status { served: deserialize_reply(&served).unwrap(), counts_since_ms, ..status() }
         };
         let before = with_puts(30);
         let lines = render_frame("/m", &before, StatusRatesPerSecond::default(), (91, 24), PLAIN);
-        assert!(lines[3].ends_with("  50 % since the mount, 0 hits/s, 0 puts/s"), "{lines:?}");
+        assert!(lines[3].ends_with("  50 % in the last 3 h, 0 hits/s, 0 puts/s"), "{lines:?}");
         assert!(lines[8].ends_with("256 B, 1 key, 25 % served"), "{lines:?}");
         let now = Status { hits: Some(39), misses: 1000, ..with_puts(31) };
         assert_eq!(

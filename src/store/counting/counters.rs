@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::refusals::Refusals;
+use crate::os::Timespec;
 
 /// Why a key was evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,9 +64,37 @@ pub struct Counters {
     /// Attempts at removals that failed.
     pub removal_failures: AtomicU64,
     pub(crate) refusals: Refusals,
+    /// When the store's counts began, in milliseconds since 1970. A tenant's counters leave it at 0.
+    pub(crate) since_ms: AtomicU64,
 }
 
 impl Counters {
+    pub(in crate::store) fn starting_now() -> Counters {
+        Counters { since_ms: Timespec::now().millis().into(), ..Counters::default() }
+    }
+
+    /// The counts that pass to the next daemon, each with the name under which daemons of all releases exchange it.
+    pub(in crate::store) fn carried(&self) -> impl Iterator<Item = (String, &AtomicU64)> {
+        let single = [
+            ("hits", &self.hits),
+            ("misses", &self.misses),
+            ("publications", &self.publications),
+            ("abandoned", &self.abandoned),
+            ("published_bytes", &self.published_bytes),
+            ("read_bytes", &self.read_bytes),
+            ("written_bytes", &self.written_bytes),
+            ("renames", &self.renames),
+            ("evictions_inline", &self.evictions_inline),
+            ("evicted_bytes", &self.evicted_bytes),
+        ];
+        let evictions = Reason::WORDS.map(|word| format!("evicted.{word}")).into_iter().zip(&self.evictions);
+        single
+            .map(|(name, n)| (name.to_owned(), n))
+            .into_iter()
+            .chain(evictions)
+            .chain(self.refusals.carried())
+    }
+
     /// The values that programs have tried to store, whether they were published or refused.
     pub(crate) fn puts(&self) -> u64 {
         self.publications.load(Ordering::Relaxed) + self.refusals.unpublished.load(Ordering::Relaxed)

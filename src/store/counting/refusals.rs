@@ -33,6 +33,17 @@ impl Refusals {
         self.last_ms.store(Timespec::now().millis(), Ordering::Relaxed);
     }
 
+    /// The part of [`super::counters::Counters::carried`] that is kept here.
+    pub(super) fn carried(&self) -> impl Iterator<Item = (String, &AtomicU64)> {
+        let others = [
+            ("unpublished", &self.unpublished),
+            ("last_ms", &self.last_ms),
+            ("last_cause", &self.last_cause),
+        ];
+        let all = Shortage::WORDS.into_iter().zip(&self.by_cause).chain(others);
+        all.map(|(word, n)| (format!("refused.{word}"), n))
+    }
+
     pub(in crate::store) fn read(&self) -> RefusalCounts {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let last_ms = Some(load(&self.last_ms)).filter(|ms| *ms > 0);

@@ -17,7 +17,7 @@ use crate::tables::SparseArray;
 const AGE_BUCKET_BOUNDS_SECONDS: [u64; 9] = [10, 60, 300, 900, 3600, 3 * 3600, 8 * 3600, 86_400, 7 * 86_400];
 
 /// The ages of evicted values.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct EvictionAgeHistogram {
     /// The count of each bucket, not cumulative. The last bucket has no upper bound.
     counts: [u64; AGE_BUCKET_BOUNDS_SECONDS.len() + 1],
@@ -63,7 +63,8 @@ pub(crate) struct AgeSummary {
 }
 
 /// One tenant's traffic since the store was opened. The fields are named like the members of the status.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct TenantTraffic {
     /// The lengths of the values opened for reading, added up for each hit.
     pub(crate) read_bytes: u64,
@@ -75,6 +76,8 @@ pub(crate) struct TenantTraffic {
     pub(crate) eviction_age_seconds: EvictionAgeHistogram,
     /// How many requests to pin keys until a deadline were refused for the tenant's limit. A batch of keys counts once.
     pub(crate) refused_retentions: u64,
+    /// It begins anew with each daemon, so that a reload ends the warning of a cause that is mended.
+    #[serde(skip)]
     pub(crate) refused_loans: FdPassingRefusalCounts,
 }
 
@@ -93,6 +96,11 @@ impl TrafficByTenant {
     /// The traffic of the tenant with this number.
     pub(in crate::store) fn traffic_of_tenant(&self, tenant: u32) -> TenantTraffic {
         self.by_tenant_number.get(&tenant).copied().unwrap_or_default()
+    }
+
+    /// Continues from the traffic that an earlier daemon has counted.
+    pub(in crate::store) fn restore(&mut self, tenant: u32, traffic: TenantTraffic) {
+        self.by_tenant_number.insert(tenant, traffic);
     }
 
     /// Drops the counts of a tenant that is gone.

@@ -3,6 +3,7 @@
 //!
 //! It may call `Quotas`.
 
+pub(super) mod carried;
 pub(super) mod client_threads;
 pub(super) mod counting;
 mod sampling;

@@ -7,9 +7,12 @@
 //! the number of misses depends on the store's size, but the number of hits plus puts does not. A *use* is
 //! therefore a hit or a put. A put of a key that a simulated store still holds counts as a hit in that store.
 
+use std::collections::BTreeMap;
+
 use hashbrown::HashMap;
 
 use super::miniature::{SimulatedByteLimits, SimulatedStore, SimulatedValue, WrittenOrRenamed};
+use super::saved::SavedEstimator;
 use super::tally::{
     ActualAndSimulatedMisses, HitMissCounts, HitRatioEstimatesByQuota, SIMULATED_QUOTA_FACTORS,
 };
@@ -184,6 +187,45 @@ impl HitRatioEstimator {
         match tenant {
             Some(tenant) => drop(self.tenants.remove(&tenant)),
             None => (self.store, self.tenants) = Default::default(),
+        }
+    }
+
+    pub(in crate::store) fn save(&self, names: BTreeMap<u32, String>, quota_bytes: u64) -> SavedEstimator {
+        SavedEstimator {
+            quota_bytes,
+            zero_bits: self.zero_bits,
+            names,
+            store: self.store.clone(),
+            tenants: self.tenants.iter().map(|(number, tally)| (*number, tally.clone())).collect(),
+            values: self.miniatures.each_ref().map(SimulatedStore::save),
+        }
+    }
+
+    /// Replaces the state with a saved one. `numbers` gives each tenant's present number by its name.
+    pub(in crate::store) fn restore(
+        &mut self,
+        saved: &SavedEstimator,
+        numbers: &BTreeMap<&str, u32>,
+        quota_bytes: u64,
+    ) {
+        *self = HitRatioEstimator::new(self.policy.0, self.policy.1);
+        self.zero_bits = saved.zero_bits;
+        let renumber = |old: &u32| numbers.get(saved.names.get(old)?.as_str()).copied();
+        for (miniature, values) in self.miniatures.iter_mut().zip(&saved.values) {
+            for &(digest, tenant, bytes, heat) in values {
+                let Some(tenant) = renumber(&tenant) else { continue };
+                let new = SampledKey { slot: self.keys.len() as Slot, tenant, last: LastUse::Hit };
+                let slot = self.keys.entry(digest).or_insert(new).slot;
+                miniature.restore(slot, (digest, tenant, bytes, heat));
+            }
+        }
+        if saved.quota_bytes == quota_bytes {
+            self.store = saved.store.clone();
+            self.tenants = saved
+                .tenants
+                .iter()
+                .filter_map(|(old, tally)| Some((renumber(old)?, tally.clone())))
+                .collect();
         }
     }
 

@@ -2,6 +2,7 @@
 
 use hashbrown::HashMap;
 
+use super::saved::SavedValue;
 use crate::store::evict::{Admission, Heat, Policy, SearchScope, Slot, VictimVerdict};
 
 /// A sampled key, as a simulated store holds it.
@@ -74,12 +75,7 @@ impl SimulatedStore {
                 evicted.push((victim, gone));
             }
         }
-        if self.values.len() <= slot as usize {
-            self.values.resize(slot as usize + 1, None);
-        }
-        self.values[slot as usize] = Some(value);
-        self.used_bytes += value.bytes;
-        *self.tenant_bytes.entry(value.tenant).or_default() += value.bytes;
+        self.hold(slot, value);
         if value.is_evictable {
             if arrival == WrittenOrRenamed::Renamed {
                 // A renamed value must advance the policy's clock only once, and the put of its temporary file already
@@ -87,6 +83,33 @@ impl SimulatedStore {
                 self.policy.restore(slot, Heat::default());
             }
             self.policy.insert(slot, Admission { key: value.digest, after: None });
+        }
+    }
+
+    fn hold(&mut self, slot: Slot, value: SimulatedValue) {
+        if self.values.len() <= slot as usize {
+            self.values.resize(slot as usize + 1, None);
+        }
+        self.values[slot as usize] = Some(value);
+        self.used_bytes += value.bytes;
+        *self.tenant_bytes.entry(value.tenant).or_default() += value.bytes;
+    }
+
+    /// The values, with the evictable ones coldest first.
+    pub(super) fn save(&self) -> Vec<SavedValue> {
+        let order = self.policy.order_later()();
+        let ranked = order.into_iter().filter_map(|(slot, heat)| Some((self.get(slot)?, Some(heat.byte()))));
+        let kept =
+            self.values.iter().flatten().filter(|value| !value.is_evictable).map(|value| (*value, None));
+        ranked.chain(kept).map(|(value, heat)| (value.digest, value.tenant, value.bytes, heat)).collect()
+    }
+
+    /// Adds the next of the values that [`SimulatedStore::save`] has listed.
+    pub(super) fn restore(&mut self, slot: Slot, (digest, tenant, bytes, heat): SavedValue) {
+        self.remove(slot);
+        self.hold(slot, SimulatedValue { digest, tenant, bytes, is_evictable: heat.is_some() });
+        if let Some(heat) = heat {
+            self.policy.restore(slot, Heat::from_byte(heat));
         }
     }
 

@@ -8,6 +8,7 @@
 
 pub(in crate::store) mod estimator;
 pub(in crate::store) mod miniature;
+pub(crate) mod saved;
 mod tally;
 #[cfg(test)]
 mod tests;

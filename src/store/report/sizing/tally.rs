@@ -35,7 +35,7 @@ pub(crate) struct HitRatioAtQuotaFactor {
 /// Hits are counted for all keys, and misses are scaled up from the sample. Scaling up sampled hits would be
 /// unreliable: the result would depend heavily on whether one popular key, such as the first block of a system
 /// prompt, happens to be in the sample.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct HitMissCounts {
     hits: f64,
     misses: f64,

@@ -198,3 +198,27 @@ fn the_sample_is_bounded_and_recovers_when_values_grow() {
     cycle(|block| estimator.record_written_value(large(block), false));
     assert_eq!(ratios(&estimator, None), [0.0, 0.0, 0.9, 0.9]);
 }
+
+#[test]
+fn a_restored_estimator_goes_on_as_the_saved_one_would() {
+    let put = |estimator: &mut HitRatioEstimator, tenant, blocks: std::ops::Range<u64>| {
+        blocks.for_each(|block| {
+            let used = KeyUse { tenant, ..access(0, block, 1000) };
+            estimator.record_written_value(used, false);
+        });
+    };
+    let mut old = estimator(PolicyName::Lru);
+    put(&mut old, 3, 0..3000);
+    let saved = serde_json::to_string(&old.save([(3, "a".to_owned())].into(), 7)).unwrap();
+    let restored = |quota_bytes| {
+        let mut new = estimator(PolicyName::Lru);
+        new.restore(&serde_json::from_str(&saved).unwrap(), &[("a", 1)].into(), quota_bytes);
+        new
+    };
+    let mut new = restored(7);
+    put(&mut old, 3, 0..3000);
+    put(&mut new, 1, 0..3000);
+    assert_eq!(ratios(&new, Some(1)), [0.0, 0.0, 0.5, 0.5]);
+    assert_eq!(ratios(&new, None), ratios(&old, None));
+    assert!(ratios(&restored(8), None).is_empty(), "the counts were made under another quota");
+}
