@@ -139,3 +139,21 @@ fn the_view_of_a_terminal_follows_its_size_and_gives_it_back() {
         assert_eq!(String::from_utf8_lossy(&told.stdout), "0\n", "{}", String::from_utf8_lossy(&told.stderr));
     }
 }
+
+#[test]
+fn a_mount_shows_the_first_steps_only_on_a_terminal() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().prepare();
+    let mount = format!("{BINARY} mount $S $R --size 10M");
+    assert_eq!(m.shell(&format!("{mount}; {BINARY} umount $R")).ok(), "");
+    let on_terminal = "python3 -c 'import pty, sys; pty.spawn(sys.argv[1:])'";
+    let shown = m.shell(&format!("{on_terminal} {mount}")).ok();
+    let steps = shown.lines().filter_map(|line| line.strip_prefix("  write a ")?.split_once(':'));
+    let steps: Vec<_> = steps.map(|(_, step)| step.trim()).collect();
+    let said = m.shell(&format!("{}; cat $R/default/KEY; {BINARY} umount $R", steps.join("; ")));
+    assert!(shown.contains("with a quota of 10 MiB"), "{shown}");
+    let said = said.ok();
+    assert!(said.contains("remove-all") && said.ends_with("VALUE\n"), "{said}");
+}

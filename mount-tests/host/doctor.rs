@@ -67,6 +67,17 @@ fn what_a_mount_lacks_of_the_recipe_is_suggested() {
 }
 
 #[test]
+fn the_cures_for_missing_options_can_be_followed() {
+    doctor(
+        r#"$F mount $S $R --no-supervise --size 8MiB; finds options 'no --supervise'; no_match 'cure: .*reload' said; $F umount $R
+           $F mount $S $R --supervise --size 8MiB --require-drive $W/disk; $F doctor $R > said || true
+           sed -n 's/.*cure: fencefs \(reload .*\), and add .*/\1/p' said > cures; [ $(wc -l < cures) -ge 4 ]
+           while read -r cure; do $F $cure; done < cures
+           $F doctor $R > said || true; no_match -E '^(warning|problem) +options' said"#,
+    );
+}
+
+#[test]
 fn a_debug_build_is_found() {
     doctor(if cfg!(debug_assertions) {
         "fails 1 '^warning +build +this command is a debug build' $F doctor $R

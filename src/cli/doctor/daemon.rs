@@ -18,8 +18,6 @@ use crate::store::status::STATE_OPENING;
 const MIN_MISSES_IMPLYING_ENGINE: u64 = 20;
 /// A refused put is reported for this long.
 const RECENT_REFUSAL_MS: u64 = 10 * 60 * 1000;
-const ADD_PRESET_ADVICE: &str =
-    "add --preset engines to the present options, remove those that cancel it, and reload";
 const UPGRADE_ADVICE: &str = "systemctl reload fencefs@NAME; without the unit, fencefs reload MOUNTPOINT";
 
 pub(super) fn check_kernel_features(live: &LiveMount) -> Finding {
@@ -70,7 +68,7 @@ fn refused_descriptors_finding(tenant: &str, why: FdPassingRefusalReason) -> Fin
     match why {
         FdPassingRefusalReason::Private => warning(
             message,
-            "restrict the mode of the tenant's directory instead, run the engine with umask 022, and chmod o+r the stored values; a reload clears this warning",
+            "restrict the mode of the tenant's directory instead, run the engine with umask 022, and chmod o+r the stored values; a new daemon clears this warning",
         ),
         FdPassingRefusalReason::Client => warning(
             message,
@@ -170,19 +168,22 @@ pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
             "mount again as root, with --preset engines",
         ));
     } else if live.mount_option("--watchdog").is_none() {
-        found.push(problem_finding("no --watchdog: a frozen daemon hangs the engines", ADD_PRESET_ADVICE));
+        found.push(problem_finding(
+            "no --watchdog: a frozen daemon hangs the engines",
+            how_to_add(live, "--watchdog 20s"),
+        ));
     }
     if live.mount_option("--direct-io") != Some("native") || live.mount_option("--defer-temp-files").is_none()
     {
         found.push(warning(
             "puts are slower without both --direct-io native and --defer-temp-files",
-            ADD_PRESET_ADVICE,
+            how_to_add(live, "--direct-io native --defer-temp-files"),
         ));
     }
     if live.mount_option("--seal-mountpoint").is_none() {
         found.push(warning(
             "no --seal-mountpoint: while the mount is away, engines fill the disk below it",
-            ADD_PRESET_ADVICE,
+            how_to_add(live, "--seal-mountpoint"),
         ));
     }
     found.extend(suggest_stand_in_store_options(live));
@@ -192,20 +193,31 @@ pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
     found
 }
 
+/// The way to give a mount more options. Only a supervised mount can be reloaded.
+fn how_to_add(live: &LiveMount, options: &str) -> String {
+    let at = shell_word(&live.mount.mountpoint);
+    match live.mount_option("--supervise") {
+        Some(_) => format!(
+            "fencefs reload {at} {options}, and add that wherever the mount's options are written down"
+        ),
+        None => format!("mount again as root, with --supervise {options}"),
+    }
+}
+
 /// Suggests `--max-wait` and `--serve-without-drive`, with which a stand-in store serves while the real one cannot.
 fn suggest_stand_in_store_options(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     if live.mount_option("--max-wait").is_none() {
         let finding = warning(
             "no --max-wait: after a crash, engines wait for the scan of the whole store",
-            "add --max-wait 1s, which needs --supervise, and reload",
+            how_to_add(live, "--max-wait 1s"),
         );
         found.push(finding.with_advice_for_pod("set the chart's daemon.maxWait to 1s"));
     }
     if live.requires_drive() && live.mount_option("--serve-without-drive").is_none() {
         found.push(warning(
             "no --serve-without-drive: engines cannot start while the drive is dead",
-            "add --serve-without-drive, which needs --supervise, and reload",
+            how_to_add(live, "--serve-without-drive"),
         ));
     }
     found

@@ -21,6 +21,11 @@ impl LiveMount<'_> {
         self.status.mount_option_value(name)
     }
 
+    /// What makes the mount read its tenants file again.
+    pub(super) fn reload_or_mount_again(&self) -> &'static str {
+        if self.mount_option("--supervise").is_some() { "reload" } else { "mount again" }
+    }
+
     /// Whether `--require-drive` names a drive. The unit passes an empty one for a store on the root disk.
     pub(super) fn requires_drive(&self) -> bool {
         self.mount_option("--require-drive").is_some_and(|drive| !drive.is_empty())

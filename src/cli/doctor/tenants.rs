@@ -41,7 +41,10 @@ pub(super) fn check_tenants_file(live: &LiveMount, daemon: u32) -> Vec<Finding> 
             None => format!("create tenant {tenant}"),
         })
     });
-    let cure = "change the file to keep the present settings, or reload to apply it";
+    let cure = &format!(
+        "change the file to keep the present settings, or {} to apply it",
+        live.reload_or_mount_again()
+    );
     let differing =
         differing.take(MAX_TENANTS_NAMED).map(|change| warning(format!("{name} would {change}"), cure));
     let declares = ok(format!("{name} declares {}", count_with_noun(file.tenants.len() as u64, "tenant")));
@@ -57,6 +60,7 @@ fn root_dir_of_process(daemon: u32) -> Option<PathBuf> {
 
 /// Reports the tenants whose declared limits are not in force.
 pub(super) fn check_unapplied_limits(live: &LiveMount) -> Vec<Finding> {
-    let cure = "change the tenants file or what the tenant holds, and reload";
+    let cure =
+        &format!("change the tenants file or what the tenant holds, and {}", live.reload_or_mount_again());
     live.tenants().iter().filter_map(|(_, tenant)| Some(warning(tenant.misfit.as_ref()?, cure))).collect()
 }

@@ -9,6 +9,7 @@ mod dead_mounts;
 mod drive;
 pub(super) mod drive_check;
 mod drive_watch;
+mod first_steps;
 mod in_force;
 pub(super) mod logging;
 mod on_signal;
@@ -136,6 +137,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
         background::start(&place, daemon_argv)?;
         underlay.commit();
         logging::warn_if_no_log_destination(args);
+        first_steps::print_on_terminal(args);
         warn_if_stand_in_store_serves(args);
     }
     Ok(())
