@@ -6,7 +6,8 @@
 //!
 //! # Notes (docs/reference/status.md)
 //!
-//! Counts start at 0 each time a daemon starts, which includes a restart or upgrade under a running mount.
+//! The counts of traffic and evictions cover the time from `counts_since_ms` on. They survive a reload, and start at 0 with
+//! a new mount or supervisor, and after a crash. The counts of errors and `refused_loans` start at 0 with each daemon.
 //! Sizes are the bytes that are allocated on disk. A member whose name ends in `_ms` is a time in
 //! milliseconds since 1970.
 //!
@@ -37,7 +38,7 @@
 //! When the client library asks for a batch of keys, a missing name counts as a miss only the first time. It
 //! can count again after that key has been written, or after 65,536 other names have been missed.
 //!
-//! In `served`, `puts` is the number of values that were written and became visible. `ratio` is
+//! In `served`, `puts` is the number of values that became visible or were refused for lack of room. `ratio` is
 //! hits / (hits + puts), and is null if there has been neither a hit nor a put.
 //! `served.tenants` maps each tenant's name to that tenant's `ratio`, `hits` and `puts`.
 //!
@@ -124,6 +125,8 @@ pub(crate) struct Status {
     /// One object for each tenant, sorted by name.
     pub(crate) tenants: Vec<TenantEntry>,
 
+    /// The time from which the hits, puts, misses and evictions are counted.
+    pub(crate) counts_since_ms: Option<u64>,
     /// How many times a value was opened for reading. An open with O_RDWR counts only if the value is
     /// unchanged when it is closed.
     pub(crate) hits: Option<u64>,
@@ -258,6 +261,14 @@ pub(crate) struct TenantEntry {
     pub(crate) written_bytes: u64,
     /// How many keys were evicted for any reason, including expiry.
     pub(crate) evicted_keys: u64,
+    /// The tenant's part of the store's `evictions`.
+    pub(crate) evictions: BTreeMap<String, u64>,
+    /// How many puts were refused for lack of room, for each [cause](../capacity.md#refused-puts).
+    pub(crate) refused_puts: BTreeMap<String, u64>,
+    /// The cause of the latest refused put, or null.
+    pub(crate) last_refusal: Option<String>,
+    /// The time of `last_refusal`, or null.
+    pub(crate) last_refusal_ms: Option<u64>,
     /// The allocated bytes of the evicted keys.
     pub(crate) evicted_bytes: u64,
     /// The part of `evicted_bytes` that belonged to values that nobody read after they were written. Values
@@ -267,7 +278,7 @@ pub(crate) struct TenantEntry {
     /// `{count, mean, max}`. It is null until the first eviction. Values in an attached Mooncake directory
     /// are left out.
     pub(crate) eviction_age_seconds: Option<AgeSummary>,
-    /// How many requests to retain keys found no room in this tenant, since the daemon started. A request to
+    /// How many requests to retain keys found no room in this tenant. A request to
     /// the daemon counts once, however many keys it names. An adapter makes several requests for one prompt.
     pub(crate) refused_retentions: u64,
     /// How often the daemon has refused to lend to the client library since it started, by reason: `private` for a

@@ -100,6 +100,7 @@ pub(crate) fn run(
     let stopping = memory::create_memfd(memory::STOP_NOTICE_MEMFD, &[])?;
     let _no_limit = memory::create_memfd(memory::UNLIMITED_RESTARTS_MEMFD, &[])?;
     let _files = memory::create_memfd(memory::CONFIG_FILES_MEMFD, &[])?;
+    let _counts = memory::create_memfd(memory::COUNTS_MEMFD, &[])?;
     let running_pid = running.as_ref().map(|running| running.process.pid);
     let stand_in = running_pid.and_then(StandInDir::of_process);
     let _outline =
@@ -721,6 +722,8 @@ fn idle_while_successor_runs(
         return Ok(());
     }
     let mut words = std::env::args_os();
+    // The words may have relative paths. If they have none, the directory need not exist any more.
+    drop(std::env::set_current_dir(&setup.started_in));
     let failure = Command::new(&setup.program).arg0(words.next().unwrap_or_default()).args(words).exec();
     Err(Error::os("cannot take the mount back", failure))
 }

@@ -5,8 +5,9 @@ use std::path::Path;
 use super::live::LiveMount;
 use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::shared::holders::read_proc_file;
-use crate::cli::shared::table::{count_with_noun, format_time_ago, now_ms};
-use crate::cli::shared::unit_file;
+use crate::cli::shared::table::{count_with_noun, counted_period, format_time_ago, now_ms};
+use crate::cli::shared::{refusals, unit_file};
+use crate::control::status::TenantEntry;
 use crate::os::kernel::FuseKernelFeature;
 use crate::printable::shell_word;
 use crate::store::StandInCause;
@@ -15,10 +16,9 @@ use crate::store::status::STATE_OPENING;
 
 /// A tenant with this many misses is taken to be in use by an engine, since a person causes fewer by hand.
 const MIN_MISSES_IMPLYING_ENGINE: u64 = 20;
-const ADD_PRESET_ADVICE: &str =
-    "add --preset engines to the present options, remove those that cancel it, and reload";
-const UPGRADE_ADVICE: &str =
-    "systemctl reload fencefs@NAME; without the unit, repeat the whole mount command with --reload";
+/// A refused put is reported for this long.
+const RECENT_REFUSAL_MS: u64 = 10 * 60 * 1000;
+const UPGRADE_ADVICE: &str = "systemctl reload fencefs@NAME; without the unit, fencefs reload MOUNTPOINT";
 
 pub(super) fn check_kernel_features(live: &LiveMount) -> Finding {
     let lacking: String =
@@ -68,7 +68,7 @@ fn refused_descriptors_finding(tenant: &str, why: FdPassingRefusalReason) -> Fin
     match why {
         FdPassingRefusalReason::Private => warning(
             message,
-            "restrict the mode of the tenant's directory instead, run the engine with umask 022, and chmod o+r the stored values; a reload clears this warning",
+            "restrict the mode of the tenant's directory instead, run the engine with umask 022, and chmod o+r the stored values; a new daemon clears this warning",
         ),
         FdPassingRefusalReason::Client => warning(
             message,
@@ -168,19 +168,22 @@ pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
             "mount again as root, with --preset engines",
         ));
     } else if live.mount_option("--watchdog").is_none() {
-        found.push(problem_finding("no --watchdog: a frozen daemon hangs the engines", ADD_PRESET_ADVICE));
+        found.push(problem_finding(
+            "no --watchdog: a frozen daemon hangs the engines",
+            how_to_add(live, "--watchdog 20s"),
+        ));
     }
     if live.mount_option("--direct-io") != Some("native") || live.mount_option("--defer-temp-files").is_none()
     {
         found.push(warning(
             "puts are slower without both --direct-io native and --defer-temp-files",
-            ADD_PRESET_ADVICE,
+            how_to_add(live, "--direct-io native --defer-temp-files"),
         ));
     }
     if live.mount_option("--seal-mountpoint").is_none() {
         found.push(warning(
             "no --seal-mountpoint: while the mount is away, engines fill the disk below it",
-            ADD_PRESET_ADVICE,
+            how_to_add(live, "--seal-mountpoint"),
         ));
     }
     found.extend(suggest_stand_in_store_options(live));
@@ -190,20 +193,31 @@ pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
     found
 }
 
+/// The way to give a mount more options. Only a supervised mount can be reloaded.
+fn how_to_add(live: &LiveMount, options: &str) -> String {
+    let at = shell_word(&live.mount.mountpoint);
+    match live.mount_option("--supervise") {
+        Some(_) => format!(
+            "fencefs reload {at} {options}, and add that wherever the mount's options are written down"
+        ),
+        None => format!("mount again as root, with --supervise {options}"),
+    }
+}
+
 /// Suggests `--max-wait` and `--serve-without-drive`, with which a stand-in store serves while the real one cannot.
 fn suggest_stand_in_store_options(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     if live.mount_option("--max-wait").is_none() {
         let finding = warning(
             "no --max-wait: after a crash, engines wait for the scan of the whole store",
-            "add --max-wait 1s, which needs --supervise, and reload",
+            how_to_add(live, "--max-wait 1s"),
         );
         found.push(finding.with_advice_for_pod("set the chart's daemon.maxWait to 1s"));
     }
     if live.requires_drive() && live.mount_option("--serve-without-drive").is_none() {
         found.push(warning(
             "no --serve-without-drive: engines cannot start while the drive is dead",
-            "add --serve-without-drive, which needs --supervise, and reload",
+            how_to_add(live, "--serve-without-drive"),
         ));
     }
     found
@@ -227,13 +241,24 @@ pub(super) fn check_unit_config_file(live: &LiveMount, daemon: u32) -> Vec<Findi
         .collect()
 }
 
+/// Names the cause if one of the tenant's puts was refused lately. The check of the daemon's state reports a stand-in.
+fn recent_refusal_finding(tenant: &TenantEntry) -> Option<Finding> {
+    let now = now_ms();
+    let is_recent = now.saturating_sub(tenant.last_refusal_ms?) < RECENT_REFUSAL_MS;
+    let cause = tenant.last_refusal.as_deref().filter(|cause| is_recent && *cause != "stand_in")?;
+    let message = format!("tenant {} has had {}", tenant.name, refusals::describe(tenant, now)?);
+    Some(warning(message, refusals::explain(cause).1))
+}
+
 pub(super) fn check_tenant_traffic(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut totals = [0; 3];
     for (dir, tenant) in live.tenants() {
         let counts = [tenant.hits, tenant.misses, tenant.written_bytes];
         totals = std::array::from_fn(|at| counts[at].saturating_add(totals[at]));
-        if let [hits, misses @ (MIN_MISSES_IMPLYING_ENGINE..), 0] = counts {
+        if let Some(finding) = recent_refusal_finding(tenant) {
+            found.push(finding);
+        } else if let [hits, misses @ (MIN_MISSES_IMPLYING_ENGINE..), 0] = counts {
             let message = format!("{} had {misses} misses, but nothing was written to it", dir.display());
             let cure = format!(
                 "see that the engine's volume is not read-only, and run fencefs doctor {} --user USER",
@@ -245,8 +270,11 @@ pub(super) fn check_tenant_traffic(live: &LiveMount) -> Vec<Finding> {
     if found.is_empty() {
         let hits = count_with_noun(totals[0], "hit");
         let written = crate::config::format_size(totals[2]);
-        found
-            .push(ok(format!("{hits}, {} missed and {written} written since the daemon's start", totals[1])));
+        found.push(ok(format!(
+            "{hits}, {} missed and {written} written {}",
+            totals[1],
+            counted_period(live.status)
+        )));
     }
     found
 }

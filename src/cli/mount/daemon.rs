@@ -4,10 +4,10 @@ use std::ffi::OsString;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use rustix::process::{Resource, Rlimit};
 use signal_hook::iterator::Signals;
 
 use super::args::MountArgs;
+use super::counts_file::CountsFile;
 use super::in_force::AppliedConfigFileContents;
 use super::on_signal::SignalHandler;
 use super::options::spelled;
@@ -74,7 +74,6 @@ pub(super) fn serve(
         PendingTenantsFile::read_for_starting_daemon(args, start.continues_mount, &mut files.tenants);
     // Bind the metrics port now, to fail early, unless a stand-in store's daemon may serve first and need the port.
     let metrics = if start.awaits_connection { None } else { bind_metrics_listener(args)? };
-    raise_open_file_limit();
     let is_off = || Error::new(Kind::Unsupported, "the mount has --no-lending");
     let users = if args.no_lending { Err(is_off()) } else { IdmapUserNamespace::new() };
     privileges::drop_unneeded_privileges(args.connection_from_supervisor().is_some());
@@ -161,6 +160,8 @@ impl Daemon<'_> {
         let caught = signals::catch_stop_signals_and(
             connection.map_or(&[], |_| &[signals::HAND_OVER, signals::RELOAD_IN_PLACE]),
         )?;
+        let counts =
+            connection.and_then(|_| CountsFile::continue_in(self.store(), self.served.is_stand_in()));
         let mount = self.mount(takeover)?;
         // Keep the reply to FUSE_INIT in a memfd until the mount ends, for a supervisor that takes the mount over.
         let _answer = mount
@@ -199,8 +200,12 @@ impl Daemon<'_> {
             }
         };
         log::info!("serving {} at {}", self.place.store.display(), self.place.mountpoint.display());
+        counts.iter().for_each(CountsFile::empty);
         let ran = mount.run();
         drop(scrapes);
+        if let Some(counts) = counts.filter(|_| stopper.has_handed_over_connection()) {
+            counts.save(self.store());
+        }
         signals.close();
         if signal_thread.join().is_err() {
             log::error!("the signal thread panicked");
@@ -320,13 +325,4 @@ fn dead_mounts_connection_or_detach(place: &MountPaths) -> Result<Option<u32>> {
         return Ok(None);
     }
     Ok(place.replaced)
-}
-
-/// Raises the limit of open files to the hard limit, since every open key costs a descriptor.
-fn raise_open_file_limit() {
-    let limit = rustix::process::getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    if let Err(e) = rustix::process::setrlimit(Resource::Nofile, raised) {
-        log::warn!("cannot raise the limit of open files from {:?}: {e}", limit.current);
-    }
 }

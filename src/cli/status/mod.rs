@@ -6,11 +6,13 @@
 //! Together with `--check`, it prints the daemon's reply to the command `check`.
 
 mod alive;
+mod lines;
 mod sizing;
 #[cfg(test)]
 mod tests;
 mod watch;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -21,6 +23,7 @@ use serde_json::Value;
 use super::shared::control_client::{self, ControlClient, deserialize_reply, parse_status};
 use super::shared::daemon_progress::DaemonProgress;
 use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, HelperProcessTask};
+use super::shared::refusals;
 use super::shared::removal::{AppliedRemovalGenerations, FleetStoreEntry};
 use super::shared::table::{
     align_columns, count_with_noun, format_tenant_hit_percent, format_time_ago, hit_percent, now_ms, or_dash,
@@ -55,7 +58,7 @@ pub(super) struct StatusArgs {
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     /// Refresh the status every second. On a terminal, the display has bars. Set the environment variable
-    /// NO_COLOR to turn its colours off
+    /// NO_COLOR to turn its colours off. In a pipe, each line has the traffic of one second
     #[arg(short, long)]
     watch: bool,
     /// Estimate what the hit ratio would be at half, twice, four and eight times the quota, from the traffic
@@ -97,8 +100,9 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), EarlyExit> {
         control_client::warn_if_from_stand_in_store(&status);
         return Ok(print(sizing::render(&status, args.json)?)?);
     }
-    if args.watch && !args.json && watch::terminal_supports_live_view() {
-        return Ok(watch::run(&args.mountpoint)?);
+    if args.watch && !args.json {
+        let run = if watch::terminal_supports_live_view() { watch::run } else { lines::run };
+        return Ok(run(&args.mountpoint)?);
     }
     loop {
         let mut object: Value = control_client::status(&args.mountpoint)?;
@@ -216,6 +220,7 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
     let directories = |n| format!("{n} ({})", format_size(status.directory_bytes));
     row("directories", if_any(status.directories).map(directories));
     row("staged", status.staged_bytes.map(format_size));
+    row("counting since", ago(status.counts_since_ms).map(|ago| format!("{ago} ago")));
     if let Some(served) = status.served.as_ref().map(|served| &served.whole) {
         let hits = format_hit_ratio(served.hits, served.puts);
         let puts = count_with_noun(served.puts, "put");
@@ -225,10 +230,16 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
         // An older daemon does not report its puts, which the rows above need, so the hits are compared with the misses.
         row("hits", status.hits.map(|hits| format_hit_ratio(hits, status.misses)));
     }
+    for tenant in &status.tenants {
+        let refused = refusals::describe(tenant, now_ms);
+        row("no room", refused.map(|it| escape_and_join_lines(&format!("tenant {}: {it}", tenant.name))));
+    }
     let policy = printable_line(&status.evict).map_or(String::new(), |policy| format!(" ({policy})"));
     row(
         "evicted",
-        status.evicted_keys.map(|n| count_with_noun(n, "key") + &policy + &format_eviction_reasons(status)),
+        status
+            .evicted_keys
+            .map(|n| count_with_noun(n, "key") + &policy + &format_eviction_reasons(&status.evictions)),
     );
     row("failed evictions", if_any(status.eviction_errors).map(|n| n.to_string()));
     row("quarantined", status.quarantined.map(|n| count_with_noun(n, "invalid record")));
@@ -297,8 +308,8 @@ fn format_hit_ratio(hits: u64, other_uses: u64) -> String {
 }
 
 /// Why keys were evicted: `: free space 1, quota 2`.
-fn format_eviction_reasons(status: &Status) -> String {
-    let counts = status.evictions.iter().filter(|(_, n)| **n > 0);
+fn format_eviction_reasons(evictions: &BTreeMap<String, u64>) -> String {
+    let counts = evictions.iter().filter(|(_, n)| **n > 0);
     let reasons: Vec<_> = counts.map(|(reason, n)| format!("{} {n}", reason.replace('_', " "))).collect();
     if reasons.is_empty() { String::new() } else { format!(": {}", reasons.join(", ")) }
 }
@@ -341,10 +352,16 @@ fn tenant_table(tenants: &[TenantEntry]) -> String {
     rows.extend(tenants.iter().map(|t| {
         let notes = [
             (t.evict == TenantEviction::Never.as_str()).then(|| "never evicts".to_owned()),
+            t.reserve_bytes.map(|bytes| format!("reserve {}", format_size(bytes))),
+            t.ttl_seconds.map(|seconds| format!("time to live {seconds} s")),
             (t.open_bytes > 0).then(|| format!("{} in open files", format_size(t.open_bytes))),
             (t.retained_bytes > 0).then(|| format!("{} retained", format_size(t.retained_bytes))),
             (t.refused_retentions > 0)
                 .then(|| count_with_noun(t.refused_retentions, "retention") + " refused"),
+            t.evictions
+                .values()
+                .any(|n| *n > 0)
+                .then(|| format!("evicted{}", format_eviction_reasons(&t.evictions))),
         ];
         let notes = notes.into_iter().flatten().collect::<Vec<_>>().join("  ");
         let used = format_size(t.bytes);
