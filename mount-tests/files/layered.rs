@@ -445,6 +445,6 @@ fn a_later_part_that_outgrows_the_quota_is_refused_beside_the_event_loop() {
     let builder = Builder::new().size("4MiB").arg("--durability=fsync").arg("--passthrough=off");
     let Some(m) = can_mount().then(|| builder.mount()) else { return };
     write_layer(&m, "key", 0);
-    let refusal = open(&m, "key").write_all_at(&[1], 8 << 20).unwrap_err();
+    let refusal = open(&m, "key").write_all_at(&vec![1; 8 << 20], PART_BYTES as u64).unwrap_err();
     assert_eq!(refusal.kind(), ErrorKind::StorageFull);
 }
