@@ -161,7 +161,7 @@ def main() -> int:
             print(f"Differs as listed: {test.name}: {expected[test.name]}")
         elif test.failure:
             failures.append(f"{test.name}: {test.failure}")
-        elif not test.skips and test.name in expected:
+        elif not test.skips and test.name in expected and not expected[test.name].endswith("(at times)"):
             failures.append(f"{test.name}: it passes, so take it out of {DIFFERENCES.name}")
         elif not test.skips:
             passed += 1
