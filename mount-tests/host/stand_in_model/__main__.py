@@ -117,7 +117,7 @@ def faults_in(outage: str) -> list[str]:
             runs = [pool.submit(tenant.make_calls, sequence) for tenant, sequence in zip(tenants, sequences, strict=True)]
             # The stand-in must serve some call after the first of each tenant.
             wait_until(lambda: sum(len(tenant.calls) for tenant in tenants) > len(tenants))
-            wait_until(lambda: all(run.done() for run in runs) or (not tenants[0].lacks_drive and is_at_rest(threads)))
+            wait_until(lambda: all(run.done() for run in runs) or (outage.startswith("scan") and is_at_rest(threads)))
         for run in runs:
             run.result()
     node.becomes("ready")
