@@ -19,7 +19,7 @@ fn printed_by<'a>(session: &'a str, beginning: &str) -> Vec<&'a str> {
 }
 
 fn check_session(session: &str, generation: u64) {
-    assert_eq!(printed_by(session, "cat mnt/a/key"), ["hello", "goodbye"], "{session}");
+    assert_eq!(printed_by(session, "cat mnt/a/key"), ["hello", "other", "goodbye"], "{session}");
     assert_eq!(printed_by(session, "{ echo goodbye"), ["hello"], "{session}");
 
     let blocks = printed_by(session, "ls ").concat().matches("block").count();

@@ -14,7 +14,7 @@ use crate::space::full_disk::{modes_of, on_disk};
 fn fails(how: &str, sentence: &str) {
     modes_of("64MiB", |m, mount| {
         let script = format!(
-            r#"echo kept > $D/k; mkdir $D/d; sync $D
+            r#"echo kept > $D/k; mkdir $D/d; at_rest $W/mnt; sync $D
                {how}
                [ "$(ls $D | xargs)" = 'd k' ]
                (echo new > $D/new) 2> $W/said && exit 1; grep -q '{sentence}' $W/said

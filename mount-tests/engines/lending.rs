@@ -228,6 +228,7 @@ def is_refused(): assert outcome(Channel, tenant) == outcome(channel.read, ['k']
 
 os.mkdir(disk + '/open'); os.chmod(disk + '/open', 0o777); put('k')
 channel = Channel(tenant)
+outcome(os.getxattr, mount, 'user.fencefs.at_rest')
 for uid, capabilities in [(OWNER, 0), (0, DOCKER), (MAPPED, 0)]: in_child(uid, capabilities, has_no_power)
 for capability in [DAC_READ_SEARCH, LEASE]: in_child(0, DOCKER | capability, is_refused)
 # The one user who would own a lent record cannot be given one, and its own records are not lent.

@@ -328,6 +328,7 @@ fn open_readers_go_on() {
             let large = File::open(m.mnt.join("a/sub/large")).unwrap();
             let b = File::open(m.mnt.join("b/k")).unwrap();
             m.shell("echo small > $R/a/sub/large; rm $R/b/k").ok();
+            m.wait_for_rest();
             assert!(files(at).is_empty());
             let mut end = [0; 8];
             assert_eq!(large.read_at(&mut end, 299_996).unwrap(), 4);
