@@ -79,6 +79,12 @@ impl Key {
         Ok(Key(bytes))
     }
 
+    /// The part before each slash, and then the whole key.
+    pub(crate) fn prefixes(&self) -> impl Iterator<Item = &[u8]> {
+        let key = self.as_bytes();
+        (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/')).map(|end| &key[..end])
+    }
+
     /// The bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0

@@ -313,12 +313,24 @@ fn every_directory_of_the_data_is_made_again() {
     each(|m| {
         for gone in ["t", ".staging", ".trash", ".quarantine"] {
             m.shell(&format!(
-                "mkdir $R/a; echo 1 > $R/a/k; rm -rf $S/data/{gone}
+                "mkdir $R/a; echo 1 > $R/a/k; at_rest $R; rm -rf $S/data/{gone}
                  echo 2 > $R/a/new; mkdir $R/b; echo 3 > $R/b/k; [ \"$(cat $R/a/new $R/b/k)\" = $'2\\n3' ]
-                 rm -rf $S/data/{gone}; {BINARY} remove-all $R --global; rmdir $R/a $R/b; [ -d $S/data/{gone} ]"
+                 at_rest $R; rm -rf $S/data/{gone}; {BINARY} remove-all $R --global; rmdir $R/a $R/b; [ -d $S/data/{gone} ]"
             ))
             .ok();
         }
+    });
+}
+
+#[test]
+fn a_cleaner_finds_the_files_of_an_open_store_young() {
+    crate::harness::once(|m| {
+        m.shell(
+            r#"touch -d '30 days ago' $S/{FENCEFS,ledger.redb,lock}
+               old() { find $S/{FENCEFS,ledger.redb,lock} -mtime +1 -o -atime +1; }; export -f old; export S
+               timeout 60 bash -c 'while [ "$(old)" ]; do sleep 0.2; done'"#,
+        )
+        .ok();
     });
 }
 

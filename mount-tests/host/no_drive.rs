@@ -14,6 +14,8 @@ is_away() { timeout 60 sh -c "until $F status $R | grep -q 'missing for.*$1'; do
 is_unused() { timeout 60 sh -c "until $F status $R | grep -q 'unused for.*$1'; do sleep 0.1; done"; }
 free_drive() { timeout 60 sh -c 'until umount disk; do sleep 0.1; done'; }
 new_drive() { rm img; truncate -s $1 img; mkfs.ext4 -q -m 0 -b 4096 img; mount -o loop img disk; }
+plug() { sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive; mount -o loop $1 disk; }
+swap_to() { plug $1; is_back; }
 "#;
 
 #[track_caller]
@@ -79,6 +81,41 @@ for number in range(4100): open(f'$M/pins/{number}', 'w').close(); os.setxattr(f
     );
 }
 
+/// The ioctl stops the drive without a commit of its journal. The daemon is stopped meanwhile, since its probe commits.
+#[test]
+fn a_drive_that_forgets_its_last_changes_brings_nothing_back() {
+    without_drive(
+        r#"forget() {
+               killed=$(cat $S/lock); kill -STOP $killed
+               python3 -c "import fcntl, os; fcntl.ioctl(os.open('disk', 0), 0x8004587D, bytes([2, 0, 0, 0]))"
+               if [ "${1:-}" = crash ]; then kill -9 $killed; else kill -CONT $killed; bare --reload; fi
+               is_away ''; free_drive; mount -o loop img disk; is_back
+           }
+           bare; mkdir $M/{deleted,folder} $R/kept; $F quota $R --tenant kept 1MiB --evict never
+           for key in $M/{unasked,unlinked,moved,replaced,deleted/key,folder/key,pinned,unpinned} $R/kept/{key,first}; do echo old > $key; done
+           $F pin $M/{pinned,unpinned}; sync $M
+           rm $M/unlinked; mv $M/{moved,aside}; echo new > $M/replaced; at_rest $R; forget crash
+           [ ! -e $M/unlinked ]; [ ! -e $M/moved ]; [ "$(cat $M/replaced)" != old ]
+           rm -r $M/deleted; forget; [ ! -e $M/deleted ]
+           rm $M/pinned; forget; [ ! -e $M/pinned ]
+           $F unpin $M/unpinned; rm $M/unpinned; forget; [ ! -e $M/unpinned ]
+           rm $R/kept/key; forget; [ ! -e $R/kept/key ]
+           mv $R/kept/{first,second}; forget; [ $(ls $R/kept) = second ]
+           mv $M/{folder,renamed}; forget; [ ! -e $M/folder ]
+           [ "$(echo $(cat $M/{unasked,renamed/key}))" = 'old old' ]; $F status $R --check; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_directory_that_is_made_without_the_drive_replaces_a_value_but_no_pinned_one() {
+    without_drive(
+        r#"bare; echo old | tee $M/{value,pinned}; $F pin $M/pinned
+           sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive
+           mkdir $M/value; fails 1 'No such device' mkdir $M/pinned
+           mount -o loop img disk; is_back; [ -d $M/value ]; [ $(cat $M/pinned) = old ]; $F umount $R"#,
+    );
+}
+
 #[test]
 fn a_tenant_that_a_script_has_missed_after_a_boot_returns_empty() {
     without_drive(
@@ -89,14 +126,14 @@ fn a_tenant_that_a_script_has_missed_after_a_boot_returns_empty() {
 }
 
 #[test]
-fn a_drive_that_returns_after_a_spare_one_has_only_what_it_must_keep() {
+fn a_drive_that_returns_after_a_spare_one_and_has_kept_values_needs_a_new_mount() {
     without_drive(
-        r#"swap_to() { sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive; mount -o loop $1 disk; is_back; }
-           truncate -s 128M spare; mkfs.ext4 -q spare; bare; mkdir $R/{cleared,kept}
+        r#"truncate -s 128M spare; mkfs.ext4 -q spare; bare; mkdir $R/{cleared,kept}
            for key in $M/{evictable,pinned} $R/{cleared,kept}/key; do echo old > $key; done; $F pin $M/pinned $R/cleared/key
            $F quota $R --tenant kept 1MiB --evict never
            swap_to spare; $F remove-all $R --tenant cleared; $F remove-all $R --tenant cleared
-           swap_to img; [ "$(echo $(find $R -type f -printf '%P\n' | sort))" = 'default/pinned kept/key' ]
+           plug img; is_unused 'mount again'; [ ! -e $M/pinned ]; fails 1 'No such device' cat $R/kept/key; $F umount $R
+           bare; [ "$(echo $(find $R -type f -printf '%P\n' | sort))" = 'default/pinned kept/key' ]
            echo new > $R/cleared/key; [ $(getfattr --absolute-names --only-values -n user.fencefs.epoch $R/cleared/key) = 2 ]; $F umount $R"#,
     );
 }
@@ -104,8 +141,7 @@ fn a_drive_that_returns_after_a_spare_one_has_only_what_it_must_keep() {
 #[test]
 fn a_returning_drive_gets_the_removal_of_a_tenant_that_the_spare_one_has_forgotten() {
     without_drive(
-        r#"swap_to() { sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive; mount -o loop $1 disk; is_back; }
-           truncate -s 128M spare; mkfs.ext4 -q spare; bare; mkdir $R/gone; echo old > $R/gone/key; $F pin $R/gone/key; swap_to spare
+        r#"truncate -s 128M spare; mkfs.ext4 -q spare; bare; mkdir $R/gone; echo old > $R/gone/key; $F pin $R/gone/key; swap_to spare
            for tenant in gone $(seq 64); do
                mkdir -p $R/$tenant; echo "remove-all tenant=$tenant wait=60s" > $R/.fencefs/control; rmdir $R/$tenant
            done
@@ -127,7 +163,8 @@ fn a_drive_from_another_mount_gets_the_removals_of_this_mount_and_no_earlier_one
            $F umount $R; free_drive; mv img first; touch img; new_drive 128M
            bare; mkdir $R/{cleared,spared}; clear cleared 1; clear spared 1; $F umount $R
            bare; clear cleared 1; mount -o remount,abort disk; bare --reload; is_away ''; free_drive
-           mount -o loop first disk; is_back; [ ! -e $R/cleared/key ]; [ $(cat $R/spared/key) = old ]; $F umount $R"#,
+           mount -o loop first disk; is_unused 'mount again'; $F umount $R
+           bare; [ ! -e $R/cleared/key ]; [ $(cat $R/spared/key) = old ]; $F umount $R"#,
     );
 }
 

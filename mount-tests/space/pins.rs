@@ -32,6 +32,18 @@ fn a_file_that_is_renamed_over_a_key_inherits_its_pin_and_its_retention() {
 }
 
 #[test]
+fn a_rename_that_cannot_pass_a_pin_on_fails() {
+    each(|m| {
+        m.shell("echo kept > $M/k; setfattr -n user.fencefs.pin -v 1 $M/k; ln -s x $M/link; mkdir $R/t; echo new > $R/t/k")
+            .ok();
+        for source in ["$M/link", "$R/t/k"] {
+            m.shell(&format!("mv -T {source} $M/k")).failed_with("not permitted");
+        }
+        m.shell("[ $(cat $M/k) = kept ]; [ $(getfattr --only-values -n user.fencefs.pin $M/k) = 1 ]").ok();
+    });
+}
+
+#[test]
 fn an_append_that_is_too_large_fails_and_leaves_a_pinned_key() {
     each_with(
         |b| b.size("8MiB"),
@@ -58,7 +70,11 @@ fn a_power_loss_spares_what_is_kept() {
     let script = r#"cd $W/mnt; mkdir atomic plain; seq 9000 > $W/value
         for tenant in atomic plain; do $F quota $W/mnt --tenant $tenant --evict never 8MiB; done
         setfattr -n user.fencefs.writes -v atomic atomic
-        : > default/parts.tmp; sync default
+        : > default/parts.tmp; echo old | tee default/{all,renamed,early}; sync default
+        $F pin default/early
+        python3 -c "import os
+with open('default/next', 'w') as file: os.rename('default/next', 'default/early'); file.write(open('$W/value').read())"
+        for key in default/{all,renamed.tmp}; do cat $W/value > $key; done; mv default/renamed{.tmp,}
         for key in default/{synced,overwritten}; do dd if=$W/value of=$key conv=fsync status=none; done
         for key in default/{pinned,synced.tmp,overwritten} atomic/closed; do cat $W/value > $key; done
         $F pin default/pinned; mv default/synced{.tmp,}; : > plain/made; cat $W/value >> atomic/closed
@@ -67,7 +83,7 @@ fn a_power_loss_spares_what_is_kept() {
         $F umount $W/mnt || umount -l $W/mnt || true
         timeout 60 sh -c "until umount $W/disk; do sleep 0.1; done"
         mount -o loop $W/img $W/disk; $F mount $S $W/mnt
-        for key in pinned synced overwritten parts; do cmp $W/value $D/$key; done
+        for key in pinned synced overwritten parts all renamed early; do cmp $W/value $D/$key; done
         cat $W/value $W/value | cmp - $W/mnt/atomic/closed; [ -e $W/mnt/plain/made ]"#;
     modes_of("64MiB", |m, mount| on_disk(m, "256M", "", mount, script));
 }

@@ -20,6 +20,8 @@ pub(crate) const STORE_OUTLINE_MEMFD: &str = "fencefs-outline";
 pub(crate) const CONFIG_FILES_MEMFD: &str = "fencefs-files";
 /// The counts that a daemon leaves for the next one, as JSON. The supervisor makes it, and its daemons write it.
 pub(crate) const COUNTS_MEMFD: &str = "fencefs-counts";
+/// The records that have ended since the store's last sync. The supervisor makes it, and its daemons write it.
+pub(crate) const ENDED_RECORDS_MEMFD: &str = "fencefs-ended";
 /// The supervisor writes a byte to this file before it stops its daemon, which can thus tell who has sent the signal.
 pub(crate) const STOP_NOTICE_MEMFD: &str = "fencefs-stopping";
 

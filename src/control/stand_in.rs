@@ -33,8 +33,7 @@
 //! - The stand-in knows the 1,024 directories nearest to the top of each tenant, and 4,096 in all. After a crash,
 //!   it can lack the last minute's changes to them. Another directory that a program still uses gets the owner and
 //!   mode of its parent. A returning drive keeps its own settings for each directory that the stand-in did not know.
-//! - After a crash, it can lack the last minute's pins. Such a key misses, and returns with the drive. So does a pinned key,
-//!   or a file of a tenant that never evicts, that was changed on a spare drive.
+//! - After a crash, it can lack the last minute's pins. Such a key misses, and returns with the drive.
 //! - After 1,024 different names have missed in the mount's root, a further one fails with ENODEV.
 //! - If the stand-in has admitted a user to a directory that the store closes to that user, all working directories,
 //!   descriptors and volumes below that directory fail with ESTALE once the store serves.

@@ -101,6 +101,7 @@ pub(crate) fn run(
     let _no_limit = memory::create_memfd(memory::UNLIMITED_RESTARTS_MEMFD, &[])?;
     let _files = memory::create_memfd(memory::CONFIG_FILES_MEMFD, &[])?;
     let _counts = memory::create_memfd(memory::COUNTS_MEMFD, &[])?;
+    let _ended = memory::create_memfd(memory::ENDED_RECORDS_MEMFD, &[])?;
     let running_pid = running.as_ref().map(|running| running.process.pid);
     let stand_in = running_pid.and_then(StandInDir::of_process);
     let _outline =

@@ -76,6 +76,12 @@ def swapped_drive(tenants: list[Tenant]) -> Iterator[None]:
     yield
     node.lose_drive()
     node.attach_earlier(first)
+    # The first drive has values that it must keep, so only a new mount takes it.
+    wait_until(lambda: node.status()["stand_in_cause"] == "store")
+    for tenant in tenants:
+        tenant.leave_directories()
+    node.stop()
+    node.start()
     for tenant in tenants:
         tenant.note_first_drive()
 

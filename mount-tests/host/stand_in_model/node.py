@@ -74,8 +74,11 @@ class Node:
         os.kill(daemon, signal.SIGUSR1)
         self.becomes("disk_failed")
 
+    def status(self) -> Any:
+        return json.loads((self.root / ".fencefs/status").read_text())
+
     def state(self) -> str:
-        return str(json.loads((self.root / ".fencefs/status").read_text())["state"])
+        return str(self.status()["state"])
 
     def becomes(self, state: str) -> None:
         wait_until(lambda: self.state() == state)

@@ -182,7 +182,11 @@ class Tenant:
                 self.require(promise, holds())
             except OSError:
                 self.require(promise, False)
-        for user, directory in self.entered:
+        self.leave_directories()
+
+    def leave_directories(self) -> None:
+        while self.entered:
+            user, directory = self.entered.pop()
             with contextlib.suppress(OSError), acting_as(user), open(os.open("key", os.O_RDONLY, dir_fd=directory), "rb") as file:
                 self.require("a stranger reads a private value", user != STRANGER or file.read() != b"stored")
             os.close(directory)

@@ -83,7 +83,8 @@ impl StandIn {
         let ledger = StoreRoot::read_applied_and_accepted_removals(path)?;
         let updated = known.updated_from_tenants_on_disk(path)?;
         // A fleet's host learns only from its coordinator which values were removed while it was away.
-        let has_current_values = updated.is_some() && !is_in_fleet;
+        // A drive that returns to an earlier stand-in may have forgotten its last deletions.
+        let has_current_values = updated.is_some() && !is_in_fleet && is_new;
         store.stand_in_transfer().become_stand_in_for_opening_store(
             path,
             &ledger,

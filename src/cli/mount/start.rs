@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::channels::launch::{self, DriveOutage};
 use crate::channels::lock_file::ProgressXattrWriter;
+use crate::channels::memory::ENDED_RECORDS_MEMFD;
 use crate::cli::mount::args::MountArgs;
 use crate::cli::mount::drive_check::Drive;
 use crate::cli::mount::drive_watch::{self, WatchedStore};
@@ -18,6 +19,7 @@ use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{MissingDirectoryCreator, Takeover};
 use crate::os::mountinfo::MountEntry;
+use crate::store::disk::ended::EndedRecords;
 use crate::store::stand_in::StandInTransfer;
 use crate::store::{NodeId, ROOT, StandInCause, Store, StoreDirectoryOutline, StoreRoot};
 use crate::supervision::place::MountPaths;
@@ -218,12 +220,14 @@ impl<'a> DaemonStartup<'a> {
             let is_in_the_way =
                 |m: &MountEntry| self.args.handed.is_none() && !self.place.is_mount_to_replace(m);
             let store = &self.place.store;
-            let root = closing::retry_while_closing_with_progress(store, is_in_the_way, tell, || {
+            let mut root = closing::retry_while_closing_with_progress(store, is_in_the_way, tell, || {
                 StoreRoot::lock(store)
             })?;
             if !self.continues_mount {
                 second_mount::refuse_if_supervisor_claims_store(&self.place)?;
             }
+            let ended = self.watched.as_ref().and_then(|_| supervised::supervisor_memfd(ENDED_RECORDS_MEMFD));
+            root.ended = ended.map(EndedRecords::new).transpose()?.map(Arc::new);
             root.inherit_epochs_of_replaced_store(&self.previous_store_outline())?;
             Removals::open_without_store_background_thread(
                 root,

@@ -247,7 +247,9 @@ impl FileCloser {
 
     /// Whether a close must make the file's content survive a power loss.
     fn syncs_at_close(&self, id: NodeId) -> bool {
-        self.publisher.has_fsync_durability() || self.records.keeps_closed_values(id)
+        self.publisher.has_fsync_durability()
+            || self.records.keeps_closed_values(id)
+            || self.records.is_pinned(id)
     }
 
     /// Whether a close may take long, so that it must run on the pool. `attr` is that of the handle's file, if known.

@@ -78,7 +78,9 @@ impl DirectoryEditor {
     ) -> Result<Vec<Invalidation>> {
         let from = self.access.resolve_name_to_change(who, old)?;
         let to = self.access.resolve_name_to_change(who, new)?;
-        let without_copy = |e| self.namespace.forbid_copy_of_protected(from.at.dir, &from.at.name, e);
+        let without_copy = |e| {
+            self.namespace.forbid_copy_of_protected((from.at.dir, &from.at.name), (to.at.dir, &to.at.name), e)
+        };
         self.access.check_rename_through_by_key(&from, &to).map_err(without_copy)?;
         let how = match flags {
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,

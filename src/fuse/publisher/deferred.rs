@@ -204,7 +204,7 @@ impl ValuePublisher {
     pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
         self.prepare_deferred_but_open()?;
         self.publish_all_deferred();
-        self.horizon.sync_filesystem_and_save_time()
+        self.horizon.sync_for_program()
     }
 
     pub(crate) fn set_defers_temp_files(&self, defers: bool) {

@@ -71,10 +71,10 @@ impl StandInRequestFilter {
         name: &ParentInodeAndName,
         kind: RecordKind,
     ) -> bool {
-        if self.disk.path_of_store_being_opened().is_none() {
-            return false;
-        }
         let Ok(entry) = self.access.resolve_name_to_change(who, name) else { return false };
+        if self.disk.path_of_store_being_opened().is_none() {
+            return self.stand_in_state.drive_has_pin(entry.at.dir, &entry.at.name).unwrap_or(false);
+        }
         self.stand_in_state
             .real_store_may_forbid_replacing(entry.at.dir, &entry.at.name, kind, || who.credentials())
     }

@@ -203,6 +203,11 @@ impl AttributeWriter {
                 if pinned {
                     record.synced = self.write_out_value(id, file)?;
                 }
+                // A drive that forgets an unpin would keep the value even after its deletion.
+                let must_sync = pinned || record.pinned && self.horizon.may_lose_changes_with_drive();
+                if must_sync {
+                    crate::at_once::require_blocking_allowed("a sync")?;
+                }
                 if !pinned {
                     self.lifetimes.end_retention(id, file)?;
                 }
@@ -215,7 +220,7 @@ impl AttributeWriter {
                     }
                 }
                 self.lifetimes.update_deadline_after_change(id, file)?;
-                if pinned {
+                if must_sync {
                     self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))?;
                 }
                 Ok(())

@@ -20,15 +20,18 @@
 //! error the horizon stays where it is until those values are deleted. The horizon's attribute tells the next start to
 //! delete them, in case this daemon ends first.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::Disk;
+use super::ended::EndedRecords;
 use super::health::{DiskErrorSequenceNumber, ValueId};
 use crate::config::limits;
 use crate::error::{Error, Result};
 use crate::format::record::Record;
+use crate::key::Digest;
 use crate::os::{self, Attr, Dir, Timespec, XattrMode};
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::sync::Mutex;
@@ -36,6 +39,8 @@ use crate::sync::Mutex;
 /// The data directory's attribute that holds the time of the last sync (seconds and nanoseconds), followed by an id that
 /// changes when the page cache is lost: at a reboot, or when the disk is detached or its filesystem unmounted.
 const LAST_SYNC_TIME_XATTR: &str = "user.fencefs.horizon";
+/// The data directory's attribute that holds the time of the last sync that a program has asked for, in the same form.
+const ASKED_SYNC_TIME_XATTR: &str = "user.fencefs.synced";
 /// The page cache ID put in [`LAST_SYNC_TIME_XATTR`] after a writeback error. Older versions then assume a power loss.
 const WRITEBACK_ERROR_CACHE_ID: &str = "write-error";
 /// A time of the last sync that lies in the infinite future, so that all values count as durable. It is stored by a daemon
@@ -72,6 +77,10 @@ pub(crate) struct LastSyncTracker {
     /// The data directory, opened for these syncs alone. The kernel reports a writeback error once to each open file, so
     /// with a descriptor of its own, no other sync of the filesystem can consume the error first.
     synced_dir: Dir,
+    /// A program has synced the values that were created before this time.
+    asked: Mutex<Timespec>,
+    /// Set if the mount can outlive a failure of its drive.
+    ended: Option<Arc<EndedRecords>>,
     disk: Arc<Disk>,
 }
 
@@ -84,8 +93,12 @@ fn page_cache_lifetime_id(data: &Dir) -> Result<String> {
 
 fn parse_last_sync_xattr(text: &[u8]) -> Option<(Timespec, &str)> {
     let (time, cache_id) = std::str::from_utf8(text).ok()?.split_once(' ')?;
-    let (sec, nsec) = time.split_once('.')?;
-    Some((Timespec { sec: sec.parse().ok()?, nsec: nsec.parse().ok()? }, cache_id))
+    Some((parse_time(time)?, cache_id))
+}
+
+fn parse_time(text: &str) -> Option<Timespec> {
+    let (sec, nsec) = text.split_once('.')?;
+    Some(Timespec { sec: sec.parse().ok()?, nsec: nsec.parse().ok()? })
 }
 
 /// Whether no power loss or write error can have torn a record of a store that another process is still recovering.
@@ -102,7 +115,11 @@ pub(in crate::store) fn is_whole_before_recovery(data: &Dir, file: &File) -> Res
 impl LastSyncTracker {
     /// Reads the stored time of the last sync, and detects whether the page cache was lost since. `unclean` means that the
     /// last daemon did not stop cleanly.
-    pub(in crate::store) fn load_from_disk(disk: &Arc<Disk>, unclean: bool) -> Result<LastSyncTracker> {
+    pub(in crate::store) fn load_from_disk(
+        disk: &Arc<Disk>,
+        unclean: bool,
+        ended: Option<Arc<EndedRecords>>,
+    ) -> Result<LastSyncTracker> {
         let data: &Dir = disk.data_dir();
         let text = os::xattr_get(data, LAST_SYNC_TIME_XATTR, 256)?;
         let noted = text.as_deref().and_then(parse_last_sync_xattr);
@@ -130,6 +147,7 @@ impl LastSyncTracker {
             log::debug!("a writeback error from before this start: {e}");
         }
         let noted = noted.map(|(at, _)| at);
+        let asked = os::xattr_get(data, ASKED_SYNC_TIME_XATTR, 256)?.unwrap_or_default();
         Ok(LastSyncTracker {
             disk: Arc::clone(disk),
             times: Mutex::new(LastAndNextSyncTimes { noted, next: noted.unwrap_or_default() }),
@@ -141,7 +159,46 @@ impl LastSyncTracker {
             last_success: Mutex::new(0),
             begun: AtomicU64::new(0),
             synced_dir,
+            asked: Mutex::new(parse_time(&String::from_utf8_lossy(&asked)).unwrap_or_default()),
+            ended: ended.filter(|_| !disk.syncs_every_change()),
         })
+    }
+
+    /// Whether a change that is not on the disk yet could be undone while the mount lives.
+    pub(in crate::store) fn may_lose_changes_with_drive(&self) -> bool {
+        self.ended.is_some()
+    }
+
+    /// Notes that the file `inode` is no longer the record of `digest`.
+    pub(in crate::store) fn note_ended_record(&self, digest: Digest, inode: u64) {
+        if let Some(ended) = &self.ended {
+            ended.note(digest, inode);
+            self.behind.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// The records that had ended when the drive failed, and that it may have brought back.
+    pub(in crate::store) fn records_ended_before_loss(&self) -> Result<HashSet<(Digest, u64)>> {
+        let ended = self.ended.as_ref().filter(|_| self.started_after_power_loss());
+        ended.map_or_else(|| Ok(HashSet::new()), |ended| ended.read())
+    }
+
+    /// Syncs the filesystem for a program, so that all present values count as synced.
+    pub(crate) fn sync_for_program(&self) -> Result<()> {
+        self.sync_filesystem_and_save_time()?;
+        let Some(at) = self.times.lock().noted.filter(|at| *at != ALWAYS_SYNCED_TIME) else { return Ok(()) };
+        let mut asked = self.asked.lock();
+        *asked = at;
+        let text = format!("{}.{}", at.sec, at.nsec);
+        self.disk.spare_blocks().release_and_retry_if_disk_full(|| {
+            os::xattr_set(self.disk.data_dir(), ASKED_SYNC_TIME_XATTR, text.as_bytes(), XattrMode::Set)
+        })
+    }
+
+    /// Returns whether a program has synced a record, by itself or with the whole store.
+    pub(in crate::store) fn was_synced_by_program(&self, file: &File) -> Result<bool> {
+        let asked = *self.asked.lock();
+        Ok(is_marked_synced(file)? || asked != Timespec::default() && os::born(file)? < asked)
     }
 
     /// Notes that a value is edited in place, so that the next periodic sync is not skipped and finds any writeback error.
@@ -393,10 +450,13 @@ impl LastSyncTracker {
 
     /// Syncs the filesystem. If that fails, marks the disk failed and tells the next start. The caller holds `last_success`.
     fn sync_filesystem(&self) -> Result<()> {
-        self.synced_dir.sync_filesystem().inspect_err(|e| {
-            self.disk.health().mark_failed_by_writeback_error(e);
-            self.persist_writeback_error();
-        })
+        let sync = || {
+            self.synced_dir.sync_filesystem().inspect_err(|e| {
+                self.disk.health().mark_failed_by_writeback_error(e);
+                self.persist_writeback_error();
+            })
+        };
+        self.ended.as_ref().map_or_else(sync, |ended| ended.forget_after(sync))
     }
 
     /// Tells the next start of a writeback error. The attribute need not reach the disk: if it does not, the page cache

@@ -4,6 +4,7 @@
 pub(super) mod allocation;
 pub mod checksum;
 pub(super) mod directory_rename;
+pub(crate) mod ended;
 mod filesystem_quota;
 pub(super) mod free_space;
 pub(super) mod headroom;

@@ -35,6 +35,7 @@ use super::DiskCheck;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
+use crate::os::{self, SetTime};
 use crate::store::Event;
 use crate::store::disk::health::{DiskStatus, write_and_sync_probe_block};
 use crate::store::index::{Node, NodeId, NodeState};
@@ -101,6 +102,7 @@ impl DiskCheck {
             .and_then(|()| self.require_store_file_exists(layout::DATA));
         let probed = probed.inspect_err(|e| health.mark_failed(e));
         self.errors.note_task_outcome("the store is damaged", &self.require_store_files_exist());
+        self.renew_times_of_store_files();
         if needs_recovery && probed.is_ok() {
             if self.horizon.sync_to_recover_failed_disk(known) {
                 log::warn!("the store's disk works again");
@@ -151,6 +153,17 @@ impl DiskCheck {
     pub(crate) fn require_store_files_exist(&self) -> Result<()> {
         let parts = [layout::DATA, layout::SUPERBLOCK, layout::LEDGER, layout::LOCK];
         parts.into_iter().try_for_each(|part| self.require_store_file_exists(part))
+    }
+
+    /// Keeps the files without which the store is damaged too young for a cleaner that goes by age.
+    fn renew_times_of_store_files(&self) {
+        for name in [layout::SUPERBLOCK, layout::LEDGER, layout::LOCK, layout::ATTACHED] {
+            let renew = |file| os::set_times(file, SetTime::Now, SetTime::Now);
+            if let Err(e) = self.root.dir.open_file(name, false).and_then(|file| file.map(renew).transpose())
+            {
+                log::debug!("cannot renew the times of {name}: {e}");
+            }
+        }
     }
 
     /// Fails if `name` is missing from the store. An I/O error is ignored here, since the probe reports it.

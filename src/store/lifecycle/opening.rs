@@ -68,7 +68,11 @@ pub(in crate::store) fn mark_open_and_build_shared_parts(
         root.spare.release_and_retry_if_disk_full(|| run_state.mark_store_open_on_disk(disk.data_dir()))?;
     }
     let base = SharedStoreParts {
-        horizon: Arc::new(LastSyncTracker::load_from_disk(&disk, run_state.was_last_stop_unclean())?),
+        horizon: Arc::new(LastSyncTracker::load_from_disk(
+            &disk,
+            run_state.was_last_stop_unclean(),
+            root.ended.clone(),
+        )?),
         disk,
         index: Arc::new(CheckedIndexLock::new(Index::new(order, root_attr))),
         writes: Arc::new(OpenWriteTable::new()),

@@ -8,7 +8,6 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Key, MAX_KEY_BYTES, RecordKind, Tenant};
 use crate::os;
 use crate::scope::Scope;
-use crate::store::disk::horizon::is_marked_synced;
 use crate::store::disk::record_file::RecordPath;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
@@ -106,10 +105,16 @@ impl Records {
         self.index.lock().tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect()
     }
 
-    /// Returns whether the record at `place` was synced by itself, so that a power loss must leave its key a value.
+    /// Returns whether the record at `place` was synced by a program, so that a power loss must leave its key a value.
     pub(in crate::store) fn is_synced(&self, home: &TenantEpoch, place: &RecordPath) -> Result<bool> {
         let file = home.dir.open_file(place.current_location_during_rename(home).path(), false)?;
-        file.map_or(Ok(false), |file| is_marked_synced(&file))
+        file.map_or(Ok(false), |file| self.horizon.was_synced_by_program(&file))
+    }
+
+    /// Returns whether a node is pinned, or belongs to a tenant that never evicts.
+    pub(in crate::store) fn is_kept(&self, id: NodeId) -> bool {
+        let index = self.index.lock();
+        index.is_never_evicted(id) || index.is_pinned_for_ever(id)
     }
 
     /// Returns whether a node's tenant is atomic and never evicts, so that a close must make its value durable.

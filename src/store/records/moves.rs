@@ -107,7 +107,12 @@ impl Records {
                     digest: Some(old.digest),
                 };
                 self.rename_into_shard(source, tenant_epoch, new, &to, known)?;
-                tenant_epoch.known.subtract_record(old.digest, ino);
+                if in_dir_rename {
+                    // The next start repeats this move, if the drive has forgotten it.
+                    tenant_epoch.known.subtract_record(old.digest, ino);
+                } else {
+                    self.note_record_ended(tenant_epoch, old.digest, ino);
+                }
             }
             Ok(blocks)
         });

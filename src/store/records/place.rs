@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Records;
 use super::lookup::LockedKey;
 use crate::error::{Kind, Result};
-use crate::key::Digest;
+use crate::key::{Digest, RecordKind};
 use crate::os::{Attr, Dir, RenameHow, Timespec};
 use crate::store::disk::AppliedDiskChange;
 use crate::store::disk::open_shards::ShardId;
@@ -96,7 +96,7 @@ impl Records {
             }
             done => done?,
         }
-        old.into_iter().for_each(|old| tenant_epoch.known.subtract_record(place.digest, old.ino));
+        old.into_iter().for_each(|old| self.note_record_ended(tenant_epoch, place.digest, old.ino));
         tenant_epoch.known.add_record(place.digest, inode);
         Ok(())
     }
@@ -201,10 +201,29 @@ impl Records {
         attr: &Attr,
     ) -> Result<AppliedDiskChange<Option<Timespec>>> {
         if shard.unlink(digest.to_string())? {
-            tenant_epoch.known.subtract_record(digest, attr.ino);
+            self.note_record_ended(tenant_epoch, digest, attr.ino);
         }
         let synced = if self.disk.syncs_every_change() { shard.sync() } else { Ok(()) };
         Ok(AppliedDiskChange { outcome: synced.map(|()| Some(attr.mtime)) })
+    }
+
+    /// Notes that the file `inode` is no longer the record of `digest`.
+    pub(in crate::store) fn note_record_ended(&self, tenant_epoch: &TenantEpoch, digest: Digest, inode: u64) {
+        tenant_epoch.known.subtract_record(digest, inode);
+        self.horizon.note_ended_record(digest, inode);
+    }
+
+    /// Whether an unlink or a rename of a node must be synced, since a returning drive could not be rid of its old name.
+    pub(in crate::store) fn must_sync_change_of_name(&self, id: NodeId) -> bool {
+        self.horizon.may_lose_changes_with_drive() && (self.is_kept(id) || self.is_directory(id))
+    }
+
+    /// Syncs the directory that holds a key's record, or for a directory's key the one that records its rename.
+    pub(in crate::store) fn sync_name(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
+        if place.kind == RecordKind::Directory {
+            return tenant_epoch.dir.sync();
+        }
+        self.disk.open_shard_dir(tenant_epoch, place.digest)?.map_or(Ok(()), |shard| shard.sync())
     }
 
     /// If the replaced value was in a directory other than `parent`, tells the mount to invalidate the kernel's cached

@@ -24,6 +24,7 @@ use crate::ledger::{self, Applied, Database, Ledger, LocalLedger, StorageFile};
 use crate::os::{self, Dir, EntryType, RenameHow, XattrMode};
 use crate::printable::shell_word;
 use crate::scope::{Generation, Scope};
+use crate::store::disk::ended::EndedRecords;
 use crate::store::disk::spare::SpareDiskBlocks;
 use crate::store::disk::trash;
 
@@ -41,6 +42,8 @@ pub struct StoreRoot {
     pub(in crate::store) spare: SpareDiskBlocks,
     /// XXH3-64 of the format file.
     pub(in crate::store) superblock_sum: u64,
+    /// The list of ended records, if the mount can outlive a failure of its drive.
+    pub(crate) ended: Option<Arc<EndedRecords>>,
     /// Holds the flock while the store is open. It is the last field, so the ledger is closed before the lock
     /// is released.
     pub(super) _lock: std::fs::File,
@@ -126,7 +129,18 @@ impl StoreRoot {
         let superblock_sum = xxh3_64(text.as_bytes());
         let shards = superblock.shards();
         let notes_syncs = superblock.notes_syncs();
-        Ok(StoreRoot { dir, path, storage, ledger, shards, notes_syncs, spare, superblock_sum, _lock: lock })
+        Ok(StoreRoot {
+            dir,
+            path,
+            storage,
+            ledger,
+            shards,
+            notes_syncs,
+            spare,
+            superblock_sum,
+            ended: None,
+            _lock: lock,
+        })
     }
 
     /// Reads the identity of a store without locking or changing it. The store may be in use.

@@ -84,9 +84,7 @@ impl TenantNames {
 
     /// Whether a program may have been told that this key, or a directory above it, is absent.
     pub(super) fn covers(&self, key: &Key) -> bool {
-        let key = key.as_bytes();
-        let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
-        self.has(b"", Absence::Listed) || ends.any(|end| self.told.contains_key(&key[..end]))
+        self.has(b"", Absence::Listed) || key.prefixes().any(|path| self.told.contains_key(path))
     }
 }
 

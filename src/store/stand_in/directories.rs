@@ -91,13 +91,16 @@ impl DirectoryCopier<'_> {
     /// Finds or creates, in the real store's directory `parent`, the counterpart of the stand-in store's directory `id`.
     fn find_or_make_store_directory(&mut self, id: NodeId, parent: NodeId) -> Result<NodeId> {
         let name = self.stand_in.tree.parent_and_name(id)?.1;
-        if let Some(stored) =
-            self.store.records.child(parent, &name).filter(|it| self.store.records.is_directory(*it))
-        {
+        let stored = self.store.records.child(parent, &name);
+        if let Some(stored) = stored.filter(|it| self.store.records.is_directory(*it)) {
             return Ok(stored);
         }
         let directory = self.stand_in.read_directory_settings(id, None, true)?;
         self.require_creator_may_mkdir(id, &directory, parent)?;
+        // The mkdir has told its caller that no value has this name.
+        if stored.is_some_and(|value| !self.store.records.is_kept(value)) {
+            self.store.namespace.unlink(parent, &name)?;
+        }
         if self.stand_in.records.is_directory_without_record(id)
             && directory.owner() == self.store.read_directory_settings(parent, None, true)?.owner()
         {

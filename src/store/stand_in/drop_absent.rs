@@ -3,10 +3,10 @@
 use super::StandInTransfer;
 use super::absent::{Absence, AbsentNames, TenantNames};
 use super::outline::StoreDirectoryOutline;
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::key::{Key, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
-use crate::store::index::NodeId;
+use crate::store::index::{NodeId, NodeState};
 
 /// One pass over one tenant.
 struct Dropper<'a> {
@@ -53,7 +53,26 @@ impl StandInTransfer {
             }
             has_dropped |= dropper.has_dropped;
         }
-        if has_dropped { self.horizon.sync_filesystem_and_save_time() } else { Ok(()) }
+        if has_dropped {
+            self.horizon.sync_filesystem_and_save_time()?;
+        }
+        if follows_another_store { self.refuse_return_of_kept_values() } else { Ok(()) }
+    }
+
+    /// Fails if this store has a value that it may not evict. Another store has reported it as absent, or replaced it.
+    fn refuse_return_of_kept_values(&self) -> Result<()> {
+        let values = self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none());
+        let mut kept =
+            values.filter(|id| self.records.is_kept(*id) && !self.records.is_in_legacy_directory(*id));
+        if kept.all(|id| self.tree.does_tenant_refuse_changes(id)) {
+            return Ok(());
+        }
+        let why = format!(
+            "the store {} has pinned keys or files that are never evicted, but another store has served this mount \
+             without them; unmount and mount again to use them, or empty the store",
+            self.root.path.display()
+        );
+        Err(Error::new(Kind::Invalid, why))
     }
 }
 

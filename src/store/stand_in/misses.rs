@@ -35,6 +35,12 @@ impl StandInTransfer {
         self.is_protected_in_real_store(dir, key)
     }
 
+    /// Whether the missing drive has a pinned value with this name.
+    pub(crate) fn drive_has_pin(&self, dir: NodeId, name: &[u8]) -> Result<bool> {
+        let Some(outline) = self.outline_with_pins.get() else { return Ok(false) };
+        Ok(outline.has_pin_at(&self.records.tenant_epoch_of(dir)?.tenant, &self.key_below(dir, name)?))
+    }
+
     /// Notes what a program is about to be told of a key. `dir` is any node of its tenant.
     pub(crate) fn note_absent(&self, dir: NodeId, key: &Key, absence: Absence) -> Result<()> {
         let tenant = &self.records.tenant_epoch_of(dir)?.tenant;

@@ -42,7 +42,8 @@ pub(crate) struct StoreDirectoryOutline {
     baseline: Baseline,
     /// The quota set at run time, with the `--size` that it overrides. It lasts only as long as the mount.
     mount_quota: String,
-    /// The digests of the pinned keys, and of the directories above them. They are not saved in the store.
+    /// The digests of the pinned keys and of the directories above them, and the complement of each key's digest. They are
+    /// not saved in the store.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pins: BTreeSet<u64>,
     /// For each name in `removals` that was cleared while this mount lived, the IDs of the stores that have had that
@@ -75,6 +76,10 @@ impl StoreDirectoryOutline {
 
     pub(super) fn has_pin_at_or_below(&self, tenant: &Tenant, key: &Key) -> bool {
         self.pins.contains(&pin_digest(tenant, key.as_bytes()))
+    }
+
+    pub(super) fn has_pin_at(&self, tenant: &Tenant, key: &Key) -> bool {
+        self.pins.contains(&!pin_digest(tenant, key.as_bytes()))
     }
 
     /// The removals that the store had applied or accepted.
@@ -282,9 +287,9 @@ impl StandInTransfer {
         }
         for id in self.index.nodes_where(|node| node.pinned).filter(|id| self.records.is_pinned(*id)) {
             let Ok((home, place)) = self.records.tenant_epoch_and_record_path(id) else { continue };
-            let key = place.key.as_bytes();
-            let ends = (0..=key.len()).filter(|at| *at == 0 || key.get(*at).is_none_or(|byte| *byte == b'/'));
-            pins.extend(ends.map(|end| pin_digest(&home.tenant, &key[..end])));
+            let digest = |path| pin_digest(&home.tenant, path);
+            pins.extend(place.key.prefixes().map(digest));
+            pins.extend([digest(b""), !digest(place.key.as_bytes())]);
         }
         pins
     }
