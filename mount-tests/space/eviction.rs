@@ -135,7 +135,7 @@ fn a_killed_daemon_leaves_the_order_that_it_wrote_last() {
             |b| small(policy)(b).arg("--order-interval=0"),
             |m| {
                 fill(m, 1, 20);
-                m.shell("cat $M/k001 > $W/out").ok();
+                m.shell("at_rest $R; cat $M/k001 > $W/out").ok();
                 let order = m.store.join("order");
                 let last = || fs::read(&order).unwrap_or_default();
                 // The key that was used last, and most often, is the last of it.
