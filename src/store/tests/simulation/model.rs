@@ -264,6 +264,9 @@ impl Model {
             (Some(Entry::Dir), _) if !self.is_empty(to) => Err(Kind::NotEmpty),
             (Some(Entry::Link(_) | Entry::Value(_)), _) if is_dir => Err(Kind::NotDirectory),
             (Some(_), RenameHow::NoReplace) => Err(Kind::Exists),
+            (Some(Entry::Value(old)), _) if old.pinned && self.value(from).is_none() => {
+                Err(Kind::NotPermitted)
+            }
             _ => all_fit(from, to),
         }
     }
