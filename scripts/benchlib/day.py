@@ -75,10 +75,15 @@ def target_table(days: dict[str, Results]) -> str:
     return str(markdown_table(["On a full cache", *days, "Target", "Result"], lines, text_columns=2))
 
 
+def hit_percent(event: Results) -> str:
+    return f"{100 * event['hits'] / event['gets']:.1f}" if event["gets"] else ""
+
+
 def event_table(program: str, results: Results) -> str:
-    lines = [[name, str(event["times"]), str(event["puts"]), str(failed_calls(event)), str(sum(event["forbidden"].values())),
-              f"{event['longest_seconds']:.2f}", event["longest_call"]] for name, event in results["events"].items()]
-    head = [program, "Times", "Puts", "Failed calls", "Not allowed by the manual", "Longest call, s", "That call"]
+    lines = [[name, str(event["times"]), str(event["puts"]), hit_percent(event), str(failed_calls(event)),
+              str(sum(event["forbidden"].values())), f"{event['longest_seconds']:.2f}", event["longest_call"]]
+             for name, event in results["events"].items()]
+    head = [program, "Times", "Puts", "Hits, %", "Failed calls", "Not allowed by the manual", "Longest call, s", "That call"]
     return str(markdown_table(head, lines, text_columns=1))
 
 

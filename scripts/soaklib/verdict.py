@@ -60,6 +60,8 @@ class Tally:
 
     times: int = 0
     puts: int = 0
+    gets: int = 0
+    hits: int = 0
     longest_seconds: float = 0
     longest_call: str = ""
     allowed: Counter[str] = dataclasses.field(default_factory=Counter)
@@ -69,6 +71,7 @@ class Tally:
         if call.ended - call.began > self.longest_seconds:
             self.longest_seconds = call.ended - call.began
             self.longest_call = call.name
+        self.gets += call.name == "open"
         if call.error:
             failure = f"{call.name} {errno.errorcode[call.error]}"
             if event.allows(call):
@@ -77,6 +80,8 @@ class Tally:
                 self.forbidden[f"{call.tenant} got {failure}"] += 1
         elif call.name == "rename":
             self.puts += 1
+        elif call.name == "read":
+            self.hits += 1
 
 
 def event_at(events: Sequence[Event], time: float) -> Event:
