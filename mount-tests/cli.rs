@@ -260,18 +260,6 @@ fn foreground_and_options_by_o() {
 }
 
 #[test]
-fn the_size_defaults_to_most_of_the_disk() {
-    if !can_mount() {
-        return;
-    }
-    let m = Builder::new().mount();
-    let disk = rustix::fs::statvfs(&m.store).unwrap();
-    let expected = disk.f_blocks * disk.f_frsize / 10 * 9;
-    assert!(m.status_number("quota_bytes").abs_diff(expected) < expected / 50, "{}", m.status());
-    run(Command::new("df").arg(&m.mnt)).ok();
-}
-
-#[test]
 fn a_store_checks_itself_when_asked() {
     each_with(
         |b| b.size("32MiB"),
@@ -420,16 +408,16 @@ fn an_option_beside_the_preset_wins() {
     if !can_mount() {
         return;
     }
-    let all = "--supervise --make-mountpoint --seal-mountpoint --watchdog=20s --direct-io=native --defer-temp-files";
+    let all = "--supervise --make-mountpoint --seal-mountpoint --max-wait=1s --watchdog=20s --size=90% --direct-io=native --defer-temp-files";
     for (given, in_force) in [
         ("--preset engines", all),
         (
-            "--watchdog never -o direct_io=lenient,no_seal_mountpoint --no-defer-temp-files --preset engines",
-            "--supervise --make-mountpoint --direct-io=lenient",
+            "--watchdog never -o direct_io=lenient,no_seal_mountpoint,no_max_wait --no-defer-temp-files --preset engines",
+            "--supervise --make-mountpoint --size=90% --direct-io=lenient",
         ),
         (
             "-o no_supervise,preset=engines --no-make-mountpoint",
-            "--seal-mountpoint --direct-io=native --defer-temp-files",
+            "--seal-mountpoint --size=90% --direct-io=native --defer-temp-files",
         ),
     ] {
         let m = given.split(' ').fold(Builder::new().shipped(false), Builder::arg).mount();

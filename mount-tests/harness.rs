@@ -207,7 +207,7 @@ impl Builder {
         Builder::new().shipped(passthrough == "on")
     }
 
-    /// The shipped options, or the program's defaults.
+    /// The shipped options, or the program's defaults without the supervisor.
     pub(crate) fn shipped(mut self, is_shipped: bool) -> Builder {
         self.is_shipped = is_shipped;
         self
@@ -410,6 +410,12 @@ impl Mount {
         command.args(words).args([OsStr::new("mount"), store, mnt]);
         if let Some(checksum) = std::env::var_os("FENCEFS_TEST_CHECKSUM") {
             command.arg("--checksum").arg(checksum);
+        }
+        // The default quota would depend on what the other tests have stored.
+        command.arg("--options=size=90%");
+        // A test that wants a supervisor asks for it, by the preset or by an option, which overrides this one.
+        if !self.args.iter().any(|arg| arg.to_string_lossy().contains("preset")) {
+            command.arg("--options=no-supervise");
         }
         command.args(&self.args);
         command.envs(self.env.iter().map(|(name, value)| (name, value)));

@@ -84,14 +84,14 @@ fn every_recipe_has_the_same_options() {
 /// docs/dev/testing.md.
 #[test]
 fn every_suite_mounts_with_the_options_of_the_readme_except_those_of_the_stand_in() {
-    let exceptions = ["max-wait", "serve-without-drive", "tenants"];
+    let exceptions = ["serve-without-drive", "tenants"];
     let options = format!(" {}", readme_options());
     let is_excepted = |option: &&str| exceptions.contains(&option.split(' ').next().unwrap());
     let shared: Vec<&str> = options.split(" --").skip(1).filter(|option| !is_excepted(option)).collect();
     let spelled =
         shared.iter().map(|option| format!("--{}", option.replace(' ', "=").replace("/srv/kv", "")));
+    assert_eq!(spelled.collect::<Vec<_>>(), ["--preset=engines", "--require-drive="]);
     let expected = [PRESET, "--require-drive="];
-    assert_eq!(spelled.collect::<Vec<_>>(), expected);
     for suite in ["client/tests/mounts.py", "csi/container-tests/host.py"] {
         let source = read(suite);
         for option in expected {

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
-/// The tests give this beside `--require-drive`, whose value depends on the store.
-pub(crate) const PRESET: &str = "--preset=engines";
+/// The tests give this beside `--require-drive`, whose value depends on the store. An older program ignores the second option.
+pub(crate) const PRESET: &str = "--options=preset=engines,x-fencefs.no-max-wait";
 
 /// The value of `--require-drive`: the mountpoint of the filesystem that holds `dir`.
 pub(crate) fn drive_of(dir: &Path) -> &Path {

@@ -15,7 +15,7 @@ const TEXT_COLUMNS: usize = 64;
 /// Command lines. Each is parsed before it is printed, and every command needs one.
 const EXAMPLES: &str = "\
 fencefs mount /srv/store /mnt/cache --size 100GiB
-fencefs mount /srv/kv/store /mnt/cache --preset engines --max-wait 1s --require-drive /srv/kv --serve-without-drive --tenants /etc/fencefs/tenants.toml
+fencefs mount /srv/kv/store /mnt/cache --preset engines --require-drive /srv/kv --serve-without-drive --tenants /etc/fencefs/tenants.toml
 fencefs reload /mnt/cache --metrics-listen 127.0.0.1:9469
 fencefs list
 fencefs status /mnt/cache --watch
@@ -44,7 +44,7 @@ const FILES: &str = "\
 In fstab(5):
 .PP
 .nf
-/srv/kv/store /mnt/cache fuse.fencefs preset=engines,max_wait=1s,require_drive=/srv/kv,serve_without_drive,tenants=/etc/fencefs/tenants.toml,x\\-mount.mkdir,nofail,x\\-systemd.after=/srv/kv 0 0
+/srv/kv/store /mnt/cache fuse.fencefs preset=engines,require_drive=/srv/kv,serve_without_drive,tenants=/etc/fencefs/tenants.toml,x\\-mount.mkdir,nofail,x\\-systemd.after=/srv/kv 0 0
 .fi
 .SH FILES
 .TP

@@ -20,7 +20,8 @@ PROGRAM = os.environ.get("FENCEFS_TEST_PROGRAM", "fencefs")
 PATIENCE = 120
 SIZE = 64 << 10
 # The README's option beside --require-drive.
-PRESET = "--preset=engines"
+# A stand-in would answer whenever a busy machine starts slowly, and the default quota would depend on the other tests.
+PRESET = "--options=preset=engines,x-fencefs.no-max-wait,size=90%"
 KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 HAS_TMPFILE = KERNEL >= (6, 1)
 

@@ -106,7 +106,7 @@ def apply_todays_manifests():
     """As docs/containers.md says, but calls wait for the new daemon."""
     copy = shutil.copytree(MANIFESTS, STATE / "manifests", dirs_exist_ok=True)
     daemon = copy / "daemonset.yaml"
-    daemon.write_text(daemon.read_text().replace("- --options=x-fencefs.max-wait=1s", ""))
+    daemon.write_text(daemon.read_text().replace("x-fencefs.max-wait=1s", "x-fencefs.no-max-wait"))
     images = ("fencefs", "fencefs-csi", "csi-node-driver-registrar", "csi-provisioner")
     with (copy / "kustomization.yaml").open("a") as file:
         file.write("images:\n" + "".join(f"  - {{name: {name}, newName: {REGISTRY}/{name}}}\n" for name in images))

@@ -19,7 +19,7 @@ MIB = 1 << 20
 STORE_BYTES = 256 * MIB
 NODE_NAME = "node-1"
 # The README's option beside --require-drive.
-PRESET = "--preset=engines"
+PRESET = "--options=preset=engines,x-fencefs.no-max-wait"
 # Only a failing test waits this long.
 TIMEOUT = 120
 

@@ -198,7 +198,8 @@ def test_every_container_takes_resources_and_a_pull_policy_and_shows_its_command
 
 def test_the_wait_and_the_inodes_can_be_left_unbounded():
     arguments = pod_of(render("daemon.maxWait=none,drive.minFreeInodes=0%"), "fencefs")["containers"][0]["args"]
-    assert not re.search("max-wait|min-free-inodes", str(arguments))
+    assert "--options=x-fencefs.no-max-wait" in arguments
+    assert not re.search("max-wait=|min-free-inodes", str(arguments))
 
 
 @pytest.mark.parametrize("value", ["tag=mine", "tag=0.5.0", "tag=99.0.0", "driverDigest=sha256:" + "0" * 64])

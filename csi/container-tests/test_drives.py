@@ -13,7 +13,7 @@ trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 findmnt -rno TARGET | grep -E '/(fencefs-test-|var/lib/)' | xargs -r umount -ilc 2>/dev/null || true
 refuses() { ! $CSI "${@:2}" 2>said && grep -q -- "$1" said || { cat said >&2; false; }; }
 is_blank() { signatures=$(wipefs "$@"); [ -z "$signatures" ]; }
-serve() { $F mount $D/store $D/mnt --preset engines --no-keep-awake; }
+serve() { $F mount $D/store $D/mnt --preset engines --no-max-wait --no-keep-awake; }
 """
 # The device $C plays the array of $A and $B, since the test must not need a kernel with RAID.
 MDADM = """
@@ -94,7 +94,7 @@ def test_a_mount_beside_the_drive_gets_it_once_it_is_prepared(on_node):
     on_node("""
         P=$PWD/parent; node="$D --mount-parent $P"; mkdir $P
         $CSI prepare-node $node --may-fail 2>said; grep -q 'no drive is mounted' said
-        $F mount $P/drive/store $P/mnt --preset engines --no-keep-awake --require-drive $P/drive --serve-without-drive
+        $F mount $P/drive/store $P/mnt --preset engines --no-max-wait --no-keep-awake --require-drive $P/drive --serve-without-drive
         $CSI prepare-node $node --device $A & $CSI prepare-node $node --device $A; wait $!; [ $(grep -c " $P/drive " /proc/mounts) = 1 ]
         timeout 60 sh -c "until $F status $P/mnt; do sleep 0.1; done" >/dev/null; [ -e $D/store/lock ]
         $F umount $P/mnt; umount $D; refuses 'no drive is mounted' prepare-node $node; [ ! -e $P/drive/store ]

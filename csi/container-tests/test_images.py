@@ -22,7 +22,7 @@ def start_mount(podman, node, **changes):
     # The machine's disk may have less free space than the manifest keeps.
     pod["containers"][0]["args"] += ["--no-keep-awake", "--min-free=1%", "--min-free-inodes=1%"]
     # On a busy machine, the tests' reads would miss after a restart.
-    pod["containers"][0]["args"].remove("--options=x-fencefs.max-wait=1s")
+    pod["containers"][0]["args"].append("--options=x-fencefs.no-max-wait")
     container = podman.start(pod, node)
     wait_until(node.status)
     return container

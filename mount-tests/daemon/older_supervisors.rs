@@ -74,7 +74,7 @@ fn a_reload_changes_the_options() {
     under_each_supervisor(|mount| {
         mount.assert_serves(200);
         mount.assert_daemon_is_todays();
-        let said = reload(&mount.m, &["--preset=engines", "--size=300M"]).ok();
+        let said = reload(&mount.m, &[crate::shipped::PRESET, "--size=300M"]).ok();
         assert!(said.contains("changed --size=200M to --size=300M"), "{said}");
         mount.assert_serves(300);
         mount.assert_daemon_is_todays();

@@ -34,7 +34,8 @@ fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
     ] {
         assert!(said.contains(change), "{said}");
     }
-    let options = ["--supervise", "--seal-mountpoint", "--watchdog=60s", "--size=200M", "--evict=lru"];
+    let options =
+        ["--supervise", "--seal-mountpoint", "--max-wait=1m", "--watchdog=60s", "--size=200M", "--evict=lru"];
     assert_eq!(m.status()["options"], serde_json::json!(options));
     assert_eq!(m.status_number("quota_bytes"), 200 << 20);
 
@@ -226,7 +227,7 @@ while n < 50 or not os.path.exists(W + '/enough'):
     time.sleep(0.01)",
     );
     for n in 1..=reloads {
-        reload(&m, &["--preset=engines", &format!("--size={}M", 100 + n)]).ok();
+        reload(&m, &[crate::shipped::PRESET, &format!("--size={}M", 100 + n)]).ok();
         // No later file may be taken for the deleted one.
         assert_eq!(reader.error("read(f'/proc/self/fd/{path}')"), "ESTALE", "after {n} reloads");
         after_each(&m);
@@ -292,7 +293,7 @@ fn a_reload_that_fails_late_keeps_the_quota_and_seals_nothing() {
         .env("FAILPOINTS", "kernel.passthrough=return")
         .mount();
     m.control("quota bytes=200M").0.unwrap();
-    let (_, said) = reload(&m, &["--preset=engines", "--size=1M", "--passthrough=on"]).failed();
+    let (_, said) = reload(&m, &[crate::shipped::PRESET, "--size=1M", "--passthrough=on"]).failed();
     assert!(said.contains("passthrough cannot work"), "{said}");
     assert_eq!(m.status_number("quota_bytes"), 200 << 20);
     m.umount();

@@ -529,7 +529,7 @@ fn a_service_manager_is_told_when_the_mount_answers() {
     if !can_mount() {
         return;
     }
-    for supervised in [&["--supervise"][..], &[]] {
+    for (option, daemons) in [("--supervise", 1), ("--no-supervise", 0)] {
         let root = tempfile::tempdir().unwrap();
         let [store, mnt, socket] = ["store", "mnt", "notify"].map(|name| root.path().join(name));
         fs::create_dir(&mnt).unwrap();
@@ -537,7 +537,7 @@ fn a_service_manager_is_told_when_the_mount_answers() {
         manager.0.set_read_timeout(Some(PATIENCE)).unwrap();
         let mut service = Command::new(BINARY)
             .args(["mount".as_ref(), "-f".as_ref(), store.as_os_str(), mnt.as_os_str()])
-            .args(supervised)
+            .arg(option)
             .env("NOTIFY_SOCKET", &socket)
             .env("WATCHDOG_USEC", "200000")
             .stderr(Stdio::null())
@@ -552,7 +552,7 @@ fn a_service_manager_is_told_when_the_mount_answers() {
         };
         let daemon = crate::harness::processes_of(&store);
         let children: Vec<_> = daemon.iter().filter(|pid| **pid != Pid::from_child(&service)).collect();
-        assert_eq!(children.len(), supervised.len());
+        assert_eq!(children.len(), daemons);
         assert!(!children.iter().any(|pid| inherits(**pid)), "only the main process speaks");
         if let [daemon] = children[..] {
             assert_eq!(manager.wait_for("WATCHDOG=1"), "WATCHDOG=1", "it says that it is well");

@@ -69,7 +69,7 @@ fn hog_harms_nobody(mkfs: &str, end_daemon: &str) {
     std::fs::write(m.scratch.join("hog.py"), HOG).unwrap();
     let script = format!("python3 $W/hog.py $W/mnt $S \"{end_daemon}\"; $F status --check $W/mnt");
     // With less than 512 MiB free, new values would not get passthrough.
-    on_filesystem(&m, "750M", mkfs, "--preset engines --tenants $W/tenants.toml", &script);
+    on_filesystem(&m, "750M", mkfs, "--preset engines --no-max-wait --tenants $W/tenants.toml", &script);
 }
 
 /// Kills the daemon, and waits until it is gone.
@@ -79,7 +79,7 @@ const CRASH: &str = r"pid=\$(cat $S/lock); kill -9 \$pid; tail --pid=\$pid -s 0.
 fn open_files_count_for_their_tenant_after_reloads() {
     hog_harms_nobody(
         "mkfs.ext4 -qF",
-        "$F mount --reload $S $W/mnt --preset engines --tenants $W/tenants.toml",
+        "$F mount --reload $S $W/mnt --preset engines --no-max-wait --tenants $W/tenants.toml",
     );
 }
 

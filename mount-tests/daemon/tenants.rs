@@ -55,7 +55,7 @@ fn a_blank_store_gets_its_tenants_and_a_reload_changes_only_what_is_declared() {
     // The new tenant needs the reserve that a later line gives up.
     let file =
         declare(&m, "[b]\nquota = \"70MiB\"\nevict = \"never\"\n[a]\nreserve = \"none\"\nowner = \"5\"");
-    let said = reload(&m, &["--preset=engines", "--size=100M", "--tenants", &file]).ok();
+    let said = reload(&m, &[PRESET, "--size=100M", "--tenants", &file]).ok();
     let changes = "  created tenant b, quota 70 MiB, evict never\n  changed tenant a, owner from 1000:1001 to 5:1001, reserve from 60 MiB to none\n";
     assert!(said.ends_with(changes), "{said}");
     engine.run("assert os.stat('.').st_uid == 5 and read('k') == b'kept'; os.chdir('/')");
@@ -201,14 +201,14 @@ fn a_mistake_changes_nothing_and_ends_no_mount() {
     ] {
         declare(&m, &format!("[a]\nmode = \"0777\"\n[b]\n{setting}"));
         let mut command = Command::new(BINARY);
-        command.args(["mount", "--preset=engines", "--size=100M", "--tenants", &file]);
+        command.args(["mount", PRESET, "--size=100M", "--tenants", &file]);
         let (_, said) = run(command.args(how).args([&m.store, &m.mnt])).failed();
         assert!(said.contains(cause), "{said}");
         assert_eq!(tenants(&m), before, "{said}");
     }
     // A failed reload returns only once a daemon serves again, so the next one can follow at once.
     for _ in 0..2 {
-        let (_, said) = reload(&m, &["--preset=engines", "--size=100M", &listen]).failed();
+        let (_, said) = reload(&m, &[PRESET, "--size=100M", &listen]).failed();
         assert!(said.contains("old options stay"), "{said}");
     }
     fs::remove_file(file).unwrap();

@@ -41,7 +41,7 @@ fn a_daemon_that_hangs_in_a_hand_over_or_a_start_is_replaced() {
         return;
     }
     let mut m = Builder::new().prepare();
-    let mount = "$W/fencefs mount $S $R --preset engines --watchdog 1s --log-file $W/log";
+    let mount = "$W/fencefs mount $S $R --preset engines --no-max-wait --watchdog 1s --log-file $W/log";
     m.shell(&format!("cp {BINARY} $W/fencefs; FAILPOINTS=checkpoint.begin=pause {mount}")).ok();
     m.find_again();
     let mut engine = m.peer();

@@ -285,9 +285,9 @@ fn a_holder_gets_no_new_power(mkfs: &str) {
     }
     let m = Builder::new().longer_by(Duration::from_secs(90)).prepare();
     std::fs::write(m.scratch.join("holder.py"), [CALLS, HOLDER].concat()).unwrap();
-    let script = "chmod 755 $W/.. $D; python3 $W/holder.py $W/mnt $W/disk \"$F mount $S $W/mnt --preset engines --reload\"
+    let script = "chmod 755 $W/.. $D; python3 $W/holder.py $W/mnt $W/disk \"$F mount $S $W/mnt --preset engines --no-max-wait --reload\"
                   $F status --check $W/mnt";
-    on_filesystem(&m, "320M", mkfs, "--preset engines", script);
+    on_filesystem(&m, "320M", mkfs, "--preset engines --no-max-wait", script);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::recipe::Recipe;
 const DOCTOR: &str = r#"
 # On a host, process 1 has the same root directory as the doctor. The tests may run where it has another.
 cat /proc/self/mountinfo > mounts-of-init; mount --bind mounts-of-init /proc/1/mountinfo
-start() { $F mount $S $R --preset engines --require-drive $W/disk "$@"; }
+start() { $F mount $S $R --preset engines --no-max-wait --require-drive $W/disk "$@"; }
 healthy() { fails 0 '^0 problems' $F doctor $R "$@"; }
 finds() { fails 1 "^problem +$1 .*$2" $F doctor ${AT:-$R} "${@:3}"; grep -A1 "^problem *$1" said | grep 'cure: .'; }
 warns() { fails 0 "^warning +$1 .*$2" $F doctor $R "${@:3}"; }
@@ -70,7 +70,7 @@ fn what_a_mount_lacks_of_the_recipe_is_suggested() {
 fn the_cures_for_missing_options_can_be_followed() {
     doctor(
         r#"$F mount $S $R --no-supervise --size 8MiB; finds options 'no --supervise'; no_match 'cure: .*reload' said; $F umount $R
-           $F mount $S $R --supervise --size 8MiB --require-drive $W/disk; $F doctor $R > said || true
+           $F mount $S $R --watchdog never --no-max-wait --size 8MiB --require-drive $W/disk; $F doctor $R > said || true
            sed -n 's/.*cure: fencefs \(reload .*\), and add .*/\1/p' said > cures; [ $(wc -l < cures) -ge 4 ]
            while read -r cure; do $F $cure; done < cures
            $F doctor $R > said || true; no_match -E '^(warning|problem) +options' said"#,
@@ -91,7 +91,7 @@ fn a_debug_build_is_found() {
 #[test]
 fn a_container_is_not_told_to_require_its_drive() {
     doctor(
-        "$F mount $S $R --preset engines; warns drive 'without this drive'
+        "$F mount $S $R --preset engines --no-max-wait; warns drive 'without this drive'
          echo '1 0 0:1 /elsewhere / rw - ext4 /dev/root rw' > mounts-of-init; healthy; grep -q '^ok *drive' said",
     );
 }
@@ -113,7 +113,7 @@ fn a_cache_that_the_engine_cannot_write_is_found() {
 #[test]
 fn a_cure_can_be_pasted_if_the_path_has_a_space() {
     doctor(
-        r#"R="$W/my cache"; mkdir "$R" $W/my; $F mount $S "$R" --preset engines --require-drive $W/disk
+        r#"R="$W/my cache"; mkdir "$R" $W/my; $F mount $S "$R" --preset engines --no-max-wait --require-drive $W/disk
            fails 1 '^problem +access' $F doctor "$R" --user 2000:2000
            eval "$(sed -n 's/.*cure: \(chown .*\), and declare .*/\1/p' said)"
            [ $(stat -c %u "$R/default") = 2000 ]; [ $(stat -c %u $W/my) = 0 ]; $F umount "$R""#,
@@ -147,8 +147,8 @@ fn a_docker_that_does_not_wait_for_the_mount_is_found() {
 #[test]
 fn wrong_options_are_found() {
     doctor(
-        r#"$F mount $S $R; finds options --supervise; grep -q 'cure: add --require-drive' said; $F umount $R
-           $F mount $S $R --supervise; finds options --watchdog; $F umount $R
+        r#"$F mount $S $R --no-supervise; finds options --supervise; grep -q 'cure: add --require-drive' said; $F umount $R
+           $F mount $S $R --watchdog never; finds options --watchdog; $F umount $R
            echo STORE=$S > conf; FENCEFS_UNIT_FILE=$W/conf start --direct-io lenient; warns options slower
            echo 'export DRIVE=/srv' >> conf; finds unit 'line 2'; $F umount $R
            echo '[a]' > declared; start --tenants declared; healthy; echo 'qouta = 1' >> declared; finds tenants 'line 2'
@@ -178,7 +178,7 @@ fn a_wrong_or_failed_drive_is_found() {
            for n in {1..300}; do grep -q '"disk_failed"' $R/.fencefs/status && break; sleep 0.05; done
            finds state 'disk has failed'; $F umount --lazy $R
            if [ $(stat -c %d $W/..) = $(stat -c %d /) ]; then
-               $F mount $W/../store $R --preset engines; finds drive '(root disk|not supported)'; $F umount $R
+               $F mount $W/../store $R --preset engines --no-max-wait --size 90%; finds drive '(root disk|not supported)'; $F umount $R
            fi"#,
     );
 }
@@ -186,7 +186,7 @@ fn a_wrong_or_failed_drive_is_found() {
 #[test]
 fn a_missing_or_dead_mount_is_found_with_its_container() {
     doctor(
-        r#"finds mount 'no fencefs is mounted'; $F mount $S $R; AT=$S finds mount 'is a store'
+        r#"finds mount 'no fencefs is mounted'; $F mount $S $R --no-supervise; AT=$S finds mount 'is a store'
            container $M; mkdir bound; mount --bind --make-private $M bound
            kill -9 $(cat $S/lock); flock $S/lock true; AT=$M finds mount 'is dead'
            start; finds holders "dead mount is held by pid $! "; grep -qx 'fencefs_dead_mount_holders 1' $R/.fencefs/metrics; stop $!
@@ -198,7 +198,7 @@ fn a_missing_or_dead_mount_is_found_with_its_container() {
 #[test]
 fn a_frozen_daemon_does_not_hang_the_doctor() {
     doctor(
-        r#"$F mount $S $R; daemon=$(cat $S/lock); trap "kill -CONT $daemon" EXIT; kill -STOP $daemon
+        r#"$F mount $S $R --no-supervise; daemon=$(cat $S/lock); trap "kill -CONT $daemon" EXIT; kill -STOP $daemon
            AT=$M finds mount 'did not answer' --user 2000; grep -q '^ok *drive' said"#,
     );
 }
@@ -230,14 +230,14 @@ for path in usr bin sbin lib lib64 proc; do [ ! -e /$path ] || mount --mkdir --b
 mkdir dev old; cp -a /dev/fuse /dev/null dev/; touch fencefs; mount --bind $1 fencefs; mount --mkdir --bind $2 srv
 pivot_root . old; cd /; umount -l /old
 /fencefs doctor /srv/mnt || true
-/fencefs mount /srv/store /srv/mnt --preset engines --no-seal-mountpoint --no-keep-awake "${@:3}"
+/fencefs mount /srv/store /srv/mnt --preset engines --no-max-wait --no-seal-mountpoint --no-keep-awake "${@:3}"
 /fencefs doctor /srv/mnt || true
 /fencefs umount /srv/mnt
 END
            in_pod() { KUBERNETES_SERVICE_HOST=pod unshare -m bash -e pod $F "$@" > said; }
            in_pod $W/disk; grep -q '^ok *drive' said; grep -q 'cure: .*kubectl logs' said; [ $(grep -c 'journalctl' said) = 0 ]
            if [ $(stat -c %d $W/..) = $(stat -c %d /) ]; then
-               mkdir $W/../root-disk; in_pod $W/../root-disk --require-drive /srv
+               mkdir $W/../root-disk; in_pod $W/../root-disk --require-drive /srv --size 90%
                grep -Eq '^problem +drive .*(root disk|not supported)' said
            fi"#,
     );

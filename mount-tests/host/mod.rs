@@ -5,6 +5,7 @@ mod doctor;
 #[cfg(feature = "failpoints")]
 mod max_wait;
 mod no_drive;
+mod plain;
 #[cfg(feature = "failpoints")]
 mod stand_in;
 mod umount;

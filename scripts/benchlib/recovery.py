@@ -13,6 +13,9 @@ from benchlib.devices import LONGEST_REMOVAL, Devices, daemon_of, helper, memory
 from benchlib.page import about
 from benchlib.trees import KEYS_A_DIRECTORY, tree_name
 
+# A start then ends when the store is open, and a killed daemon stays dead. An older program ignores the option.
+UNSUPERVISED = "--options=x-fencefs.no-supervise"
+
 # XFS reserves 20 KiB for a small file until it writes the file back. Without that room, the store would evict records.
 SPARE_BYTES_A_RECORD = 28 << 10
 
@@ -37,7 +40,7 @@ def measure_recovery(device, args):
 
     def start(what):
         begun = time.perf_counter()
-        run(device.binary, "mount", store, device.fence, timeout=LONGEST_REMOVAL)
+        run(device.binary, "mount", store, device.fence, UNSUPERVISED, timeout=LONGEST_REMOVAL)
         figures[what].append(time.perf_counter() - begun)
         figures[f"{what} peak"].append(memory_bytes(daemon_of(store), "VmHWM"))
         with open(os.path.join(device.fence, ".fencefs", "status"), encoding="utf-8") as status:
@@ -84,7 +87,7 @@ def measure_attach(device, args, recovery):
         figures["find"].append(look_natively(legacy)[0])
         for what in ("attach", "again"):
             begun = time.perf_counter()
-            run(device.binary, "mount", store, device.fence, "--attach-legacy", legacy, timeout=LONGEST_REMOVAL)
+            run(device.binary, "mount", store, device.fence, UNSUPERVISED, "--attach-legacy", legacy, timeout=LONGEST_REMOVAL)
             figures[what].append(time.perf_counter() - begun)
             with open(os.path.join(device.fence, ".fencefs", "status"), encoding="utf-8") as status:
                 keys = json.load(status)["keys"]

@@ -13,7 +13,8 @@ from typing import Any, Self
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 # The mount options of the engines' recipes. A sealed mountpoint could not be deleted, and some checks freeze the daemon.
-ENGINE_OPTIONS = ("--preset", "engines", "--no-seal-mountpoint", "--watchdog", "never")
+# A stand-in would answer whenever a busy machine starts slowly.
+ENGINE_OPTIONS = ("--preset", "engines", "--no-seal-mountpoint", "--watchdog", "never", "--no-max-wait")
 
 
 def target_directory() -> str:

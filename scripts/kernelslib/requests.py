@@ -14,7 +14,8 @@ def run(guest: Guest) -> str:
     guest.run("""mkdir /mnt/counted; echo 'default = { owner = "65534", mode = "0700" }' > /srv/counted.toml""")
     lines = []
     for mode in ("auto", "off"):
-        guest.run(f"fencefs mount /srv/counted-{mode} /mnt/counted --preset engines --tenants /srv/counted.toml --passthrough {mode}")
+        options = f"--preset engines --no-max-wait --tenants /srv/counted.toml --passthrough {mode}"
+        guest.run(f"fencefs mount /srv/counted-{mode} /mnt/counted {options}")
         has_passthrough = json.loads(guest.run("cat /mnt/counted/.fencefs/status"))["passthrough"]
         counts = json.loads(guest.run(f"python3 -B {COUNTER} /mnt/counted"))
         guest.run("fencefs umount /mnt/counted")

@@ -10,7 +10,7 @@ STORE, LEGACY = "store", "mooncake"
 def mount_words(binary, disk, mountpoint, durability, more=()):
     """The command that mounts the store of a disk, with the directory that is attached to it."""
     return [binary, "mount", f"{disk}/{STORE}", mountpoint, "--size", "200MiB", "--durability", durability,
-            "--attach-legacy", f"{disk}/{LEGACY}", "--fence-wait", "20s", "--defer-temp-files", *more]
+            "--attach-legacy", f"{disk}/{LEGACY}", "--fence-wait", "20s", "--defer-temp-files", "--no-supervise", *more]
 
 
 def link(file, path):

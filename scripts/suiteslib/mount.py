@@ -108,7 +108,7 @@ class Mount:
         shutil.rmtree(self.base)
 
     def options(self):
-        return ["--size", QUOTA, "--passthrough", self.passthrough, "--log-file", self.log, "--tenants", self.tenants]
+        return ["--no-supervise", "--size", QUOTA, "--passthrough", self.passthrough, "--log-file", self.log, "--tenants", self.tenants]
 
     def mount(self):
         code, said = bounded([self.binary, "mount", self.store, self.mnt, *self.options()], 60)

@@ -179,7 +179,7 @@ fn parse(argv: Vec<OsString>) -> Result<ParsedCommandLine, clap::Error> {
 }
 
 /// Parses a command line. For `mount`, explicit options override those of `-o`, which override those `in_force`, which
-/// override those of the preset.
+/// override the preset and the defaults.
 fn parse_over(
     mut argv: Vec<OsString>,
     in_force: Option<&OptionsInForce>,
@@ -213,7 +213,8 @@ fn parse_over(
         matches = root.try_get_matches_from_mut(&argv)?;
     }
     if let Some(("mount", mount)) = matches.subcommand() {
-        argv.splice(2..2, preset::options(mount));
+        let is_spelled_out = in_force.is_some() || mount.get_flag("ready_pipe");
+        argv.splice(2..2, preset::options(mount, is_spelled_out));
         matches = root.try_get_matches_from_mut(&argv)?;
     }
     let daemon_argv = match matches.subcommand() {
@@ -429,7 +430,7 @@ mod tests {
             &["evict", "/m", "101"],
             &["mount", "/s", "/m", "--size", "0%"],
             &["mount", "/s", "/m", "--min-free", "100%"],
-            &["mount", "/s", "/m", "--take-over"],
+            &["mount", "/s", "/m", "--take-over", "--no-supervise"],
             &["mount", "/s", "/m", "--supervise", "--watchdog", "0"],
             &["remove-all", "/m", "--global", "--tenant", "a"],
             &["remove-all", "/m", "--global", "--logical"],

@@ -20,7 +20,11 @@
 //! The supervisor keeps all of root's privileges, because a newer daemon may need more of them.
 //! The supervisor reads no external input.
 
-use rustix::process::DumpableBehavior;
+use std::os::unix::net::UnixDatagram;
+
+use rustix::mount::{FsOpenFlags, fsopen};
+use rustix::net::sockopt::set_socket_send_buffer_size_force;
+use rustix::process::{DumpableBehavior, PidfdFlags, getpid, pidfd_open};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
 /// The capabilities that a root daemon needs. Five of them let it manage values that have their writers' owners and modes.
@@ -69,6 +73,26 @@ pub(crate) fn is_root() -> bool {
 pub(crate) fn can_mount() -> bool {
     rustix::thread::capabilities(None)
         .map_or(is_root(), |has| has.effective.contains(CapabilitySet::SYS_ADMIN))
+}
+
+/// Whether a daemon that has dropped its other capabilities may still open its supervisor's files in /proc.
+pub(crate) fn can_inspect_supervisor() -> bool {
+    rustix::thread::capabilities(None).is_ok_and(|has| has.effective.contains(CapabilitySet::SYS_PTRACE))
+}
+
+/// Whether this process could mount as a supervisor does, and hand the mount from daemon to daemon.
+/// It tries the calls, since a sandbox or a user namespace can refuse them in spite of the capabilities.
+pub(crate) fn can_supervise() -> bool {
+    let can_hand_over =
+        || UnixDatagram::unbound().is_ok_and(|it| set_socket_send_buffer_size_force(it, 0).is_ok());
+    // The processes find each other in /proc, which may be that of another PID namespace.
+    let own_pid = std::process::id().to_string();
+    is_root()
+        && std::fs::read_link("/proc/self").is_ok_and(|pid| pid.as_os_str() == own_pid.as_str())
+        && can_inspect_supervisor()
+        && fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC).is_ok()
+        && pidfd_open(getpid(), PidfdFlags::empty()).is_ok()
+        && can_hand_over()
 }
 
 /// Whether a set-uid helper could gain the capability to mount. A root daemon sets no_new_privs, so its helpers cannot.

@@ -76,7 +76,8 @@ drive:
   # They get an ext4 with the label `fencefs`, and a device with that label is used as it is.
   # Each node needs wipefs and mkfs.ext4, and mdadm for several devices.
   devices: []
-  # The store's quota (--size). The default is 80% with the types kubelet and manual, and otherwise 90%.
+  # The store's quota (--size). The default is 80% with the types kubelet and manual.
+  # Otherwise it is 90%, or 80% of the space that other files on the drive leave.
   size: ""
   # The space to leave free on the disk (--min-free). The default is 20% with the types kubelet and manual,
   # because kubelet by default evicts pods below 10% (nodefs) or 15% (imagefs).

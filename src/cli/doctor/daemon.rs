@@ -9,6 +9,7 @@ use crate::cli::shared::table::{count_with_noun, counted_period, format_time_ago
 use crate::cli::shared::{refusals, unit_file};
 use crate::control::status::TenantEntry;
 use crate::os::kernel::FuseKernelFeature;
+use crate::os::privileges::{DOCKER_RUN_MOUNT_OPTIONS, can_supervise};
 use crate::printable::shell_word;
 use crate::store::StandInCause;
 use crate::store::refused_loans::FdPassingRefusalReason;
@@ -163,10 +164,13 @@ pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
     };
     let mut found = vec![ok(if given.is_empty() { "the defaults" } else { &given })];
     if live.mount_option("--supervise").is_none() {
-        found.push(problem_finding(
-            "no --supervise: a crash or an upgrade takes the mount from the engines",
-            "mount again as root, with --preset engines",
-        ));
+        let message = "no --supervise: a crash or an upgrade takes the mount from the engines";
+        found.push(match can_supervise() {
+            true => problem_finding(message, "mount again as root, without --no-supervise"),
+            false => {
+                warning(message, format!("mount again as root; for a container: {DOCKER_RUN_MOUNT_OPTIONS}"))
+            }
+        });
     } else if live.mount_option("--watchdog").is_none() {
         found.push(problem_finding(
             "no --watchdog: a frozen daemon hangs the engines",
@@ -200,13 +204,16 @@ fn how_to_add(live: &LiveMount, options: &str) -> String {
         Some(_) => format!(
             "fencefs reload {at} {options}, and add that wherever the mount's options are written down"
         ),
-        None => format!("mount again as root, with --supervise {options}"),
+        None => format!("mount again as root, with {options}"),
     }
 }
 
 /// Suggests `--max-wait` and `--serve-without-drive`, with which a stand-in store serves while the real one cannot.
 fn suggest_stand_in_store_options(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
+    if live.mount_option("--supervise").is_none() {
+        return found;
+    }
     if live.mount_option("--max-wait").is_none() {
         let finding = warning(
             "no --max-wait: after a crash, engines wait for the scan of the whole store",

@@ -46,9 +46,9 @@ pub(in crate::cli) struct MountArgs {
     pub(super) mountpoint: PathBuf,
 
     /// The only preset is `engines`. It is short for the options that suit inference engines:
-    /// --make-mountpoint --seal-mountpoint --supervise --watchdog 20s --direct-io native --defer-temp-files.
+    /// --make-mountpoint --seal-mountpoint --supervise --max-wait 1s --direct-io native --defer-temp-files.
     /// An option that you give yourself overrides the preset. For users other than root, the preset leaves
-    /// out --seal-mountpoint, --supervise and --watchdog
+    /// out --seal-mountpoint, --supervise and --max-wait
     #[arg(long, value_name = "NAME", value_parser = NamedChoiceParser(&preset::PRESETS_BY_NAME), hide_possible_values = true)]
     pub(super) preset: Option<Preset>,
     /// Create and set up the tenants (top-level directories) that FILE declares, at each mount and reload.
@@ -75,7 +75,8 @@ pub(in crate::cli) struct MountArgs {
     #[arg(short = 'o', long = "options", value_name = "OPT,OPT...")]
     options: Vec<String>,
     /// Run a supervisor process that restarts the daemon if it dies, without unmounting. Programs that use
-    /// the mount wait until the new daemon is ready. This needs root
+    /// the mount wait until the new daemon is ready. This needs root. It is root's default, except in a
+    /// container that lacks the rights for a reload
     #[arg(long)]
     pub(super) supervise: bool,
     /// If another supervisor already has STORE mounted at MOUNTPOINT, take that mount over without unmounting
@@ -104,11 +105,11 @@ pub(in crate::cli) struct MountArgs {
     pub(super) serve_without_drive: bool,
     /// How long calls wait while the store is being opened, such as 1s. After that the mount is ready, lookups
     /// miss and puts of more than 16 KiB fail, until the store is open. Removals, unlinks, listings and tenants
-    /// that never evict still wait. This needs --supervise [default: no limit]
+    /// that never evict still wait. This needs --supervise [default: 1m]
     #[arg(long, value_name = "TIME", value_parser = config::parse_fence_wait)]
     pub(super) max_wait: Option<Duration>,
-    /// Kill and restart the daemon if it has neither answered nor made progress for this long, such as 20s.
-    /// This needs --supervise [default: never]
+    /// Kill and restart the daemon if it has neither answered nor made progress for this long, or `never`.
+    /// This needs --supervise [default: 20s]
     #[arg(long, value_name = "TIME", value_parser = parse_watchdog_limit)]
     watchdog: Option<WatchdogLimit>,
     /// Mount in this mount namespace, as mount(8) asks with -N
@@ -133,9 +134,10 @@ pub(in crate::cli) struct MountArgs {
     #[command(flatten)]
     quota: QuotaArgs,
     /// Free space to leave for other programs on the store's filesystem, such as 20% or 50G. The daemon
-    /// evicts keys to keep this space free, and refuses writes that would use it [default: 0]
+    /// evicts keys to keep this space free, and refuses writes that would use it [default: 0, but without
+    /// --size on a filesystem that has other files, 10% of the space that they leave]
     #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA_HEADING)]
-    min_free: Option<BytesOrDiskPercent>,
+    pub(super) min_free: Option<BytesOrDiskPercent>,
     /// The share of the filesystem's inodes to leave for other programs, such as 10%. The daemon evicts keys
     /// to keep these inodes free, and refuses new files that would use them [default: none]
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA_HEADING)]
@@ -280,6 +282,10 @@ pub(in crate::cli) struct MountArgs {
     /// Run the daemon without a supervisor or watchdog
     #[arg(long, overrides_with = "supervise", help_heading = PRESET_HEADING)]
     pub(super) no_supervise: bool,
+    /// Let calls wait until the store is open, however long that takes. The kernel reports a close(2) that
+    /// waits for two minutes as a hung task
+    #[arg(long, overrides_with = "max_wait", help_heading = PRESET_HEADING)]
+    no_max_wait: bool,
     /// Publish a file with `.tmp` in its name as soon as it is closed, like any other file
     #[arg(long, overrides_with = "defer_temp_files", help_heading = PRESET_HEADING)]
     no_defer_temp_files: bool,
@@ -300,7 +306,8 @@ pub(in crate::cli) struct MountArgs {
 /// How much a store may hold.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct QuotaArgs {
-    /// Quota of the whole store: a size such as 100G, or a share of the store's filesystem such as 80% [default: 90%]
+    /// Quota of the whole store: a size such as 100G, or a share of the store's filesystem such as 80%
+    /// [default: 90%, but a mount on a filesystem that has other files takes 80% of the space that they leave]
     #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA_HEADING)]
     size: Option<BytesOrDiskPercent>,
     /// Maximum number of keys [default: no limit]
@@ -360,9 +367,9 @@ pub(super) fn parse_watchdog_limit(text: &str) -> Result<WatchdogLimit> {
 const SHORT_HELP: [(&str, &str); 7] = [
     ("store", "Directory that holds the cached data; created if missing"),
     ("mountpoint", "Directory where the filesystem appears"),
-    ("preset", "`engines`: a supervisor, and faster puts"),
+    ("preset", "`engines`: faster puts, and no long waits"),
     ("tenants", "Set up the tenants that this TOML file declares"),
-    ("size", "Quota of the store, such as 100G [default: 90%]"),
+    ("size", "Quota, such as 100G [default: most free space]"),
     ("require_drive", "Refuse to start unless a drive is mounted at DIR"),
     ("foreground", "Stay in the foreground until unmounted"),
 ];
@@ -377,7 +384,7 @@ fn shorten_help(arg: Arg) -> Arg {
 
 const QUOTA_HEADING: &str = "Quota and eviction";
 const BEHAVIOUR_HEADING: &str = "Behaviour";
-const PRESET_HEADING: &str = "Turning off parts of a preset";
+const PRESET_HEADING: &str = "Turning off defaults and parts of a preset";
 const FLEET_HEADING: &str = "Fleet";
 const ACCESS_HEADING: &str = "Access";
 const LEGACY_HEADING: &str = "Legacy directory";
@@ -385,7 +392,7 @@ const LOGGING_HEADING: &str = "Logging and metrics";
 
 const AFTER_SHORT_HELP: &str = "\
 In production: fencefs mount /srv/kv/store /mnt/cache --preset engines \\
-  --max-wait 1s --require-drive /srv/kv --serve-without-drive \\
+  --require-drive /srv/kv --serve-without-drive \\
   --tenants /etc/fencefs/tenants.toml
 `fencefs reload` changes a running mount.
 `fencefs mount --help` lists all options.";
@@ -393,7 +400,7 @@ In production: fencefs mount /srv/kv/store /mnt/cache --preset engines \\
 const AFTER_HELP: &str = "\
 Sizes need a unit: 100G and 100GiB use powers of 1024, and 100GB uses powers of 1000.
 In fstab, the type is fuse.fencefs, and the options for production are
-preset=engines,max_wait=1s,require_drive=/srv/kv,serve_without_drive,tenants=/etc/fencefs/tenants.toml,nofail";
+preset=engines,require_drive=/srv/kv,serve_without_drive,tenants=/etc/fencefs/tenants.toml,nofail";
 
 const LOG_LEVELS: [(&str, LevelFilter); 4] = [
     ("error", LevelFilter::Error),
@@ -493,6 +500,10 @@ impl MountArgs {
         amount_in_bytes(self.quota.size.unwrap_or(BytesOrDiskPercent::DEFAULT_QUOTA), || {
             self.disk_size_or_nominal()
         })
+    }
+
+    pub(super) fn has_size(&self) -> bool {
+        self.quota.size.is_some()
     }
 
     /// The mountpoint of the drive on which the store must lie (`--require-drive`), if one is named.

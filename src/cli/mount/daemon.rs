@@ -17,7 +17,7 @@ use super::reporter::LifecycleReporter;
 use super::start::{DaemonStartup, ServedStore};
 use super::tenants::PendingTenantsFile;
 use super::tenants::in_place::InPlaceReloader;
-use super::{dead_mounts, drive_watch, logging, stand_in};
+use super::{dead_mounts, drive_watch, logging, shared_disk, stand_in};
 use crate::channels::mailbox::ReloadMailbox;
 use crate::channels::{memory, signals};
 use crate::config::{Coordinator, StoreSettings};
@@ -287,7 +287,10 @@ impl Daemon<'_> {
             files: limits.files,
         };
         limits.tenants.apply(self.store(), false)?;
-        self.store().quotas().set_mount_sizes(limits.sizes);
+        match self.served.is_stand_in() {
+            true => self.store().quotas().set_mount_sizes(limits.sizes),
+            false => shared_disk::set_sizes(self.args, self.place, self.store(), limits.sizes),
+        }
         self.store().periodic_task_runner().start_keeper()?;
         if self.args.handed.is_some() {
             in_place.files.save_to_supervisor_memfd();

@@ -4,7 +4,9 @@ use std::io::IsTerminal;
 
 use super::args::MountArgs;
 use crate::cli::print;
+use crate::cli::shared::control_client;
 use crate::config::format_size;
+use crate::control::status::Status;
 use crate::printable::shell_word;
 
 /// Prints nothing for a script, which may take any output for a result.
@@ -12,8 +14,10 @@ pub(super) fn print_on_terminal(args: &MountArgs) {
     if !std::io::stdout().is_terminal() {
         return;
     }
-    let quota = args.quota_bytes().ok().filter(|_| args.drive_fault().is_none());
-    let quota = quota.map_or(String::new(), |bytes| format!(" with a quota of {}", format_size(bytes)));
+    // A stand-in does not know the store's quota.
+    let status = control_client::status::<Status>(&args.mountpoint).ok().filter(|it| it.stand_in.is_none());
+    let quota =
+        status.map_or(String::new(), |it| format!(" with a quota of {}", format_size(it.quota_bytes)));
     let at = args.mountpoint.display();
     let key = if args.tenant.is_some() { "KEY" } else { "default/KEY" };
     let [key, control] =

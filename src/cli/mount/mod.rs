@@ -19,6 +19,7 @@ mod reload;
 mod remount;
 mod reporter;
 mod second_mount;
+mod shared_disk;
 mod stand_in;
 mod start;
 mod tenants;
@@ -38,6 +39,7 @@ use super::shared::{control_client, mountpoint, shrink_warning};
 use super::{EarlyExit, os_error_mapper, print_to_stderr};
 use crate::channels::pipe::ParentPipe;
 use crate::config::{Coordinator, TenantsFile};
+use crate::control::metrics_server::Listener;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::EtcdLedger;
 use crate::os::device::{DEVICE, Inherited};
@@ -122,6 +124,10 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
         second_mount::refuse_if_store_mounted_elsewhere(&place)?;
     }
     check_can_mount_fuse(args)?;
+    // With `--max-wait`, the daemon would find the port taken only after it has opened the store.
+    if let Some(address) = args.metrics_listen.filter(|_| running.is_none() && args.max_wait.is_some()) {
+        Listener::bind(address)?;
+    }
     if args.drive_fault().is_none() {
         underlay::warn_of_missing_parents(&place.store);
     }

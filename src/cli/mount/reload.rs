@@ -10,6 +10,7 @@ use super::options::spelled;
 use super::options::table::{self, OptionReloadRule};
 use super::underlay::UndoableMountpointChanges;
 use crate::channels::mailbox::ReloadMailbox;
+use crate::channels::memory;
 use crate::cli::shared::progress::Progress;
 use crate::cli::shared::{control_client, mountpoint, shrink_warning, tenant_changes};
 use crate::cli::{print, print_to_stderr};
@@ -36,7 +37,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let Some((daemon, Some(supervisor))) = found.as_ref().map(|daemon| (daemon, &daemon.supervisor)) else {
         let store = args.store.display();
         let why = format!(
-            "no supervised daemon serves {store} there (a mount without --supervise, or another STORE or MOUNTPOINT, needs a restart)"
+            "no supervised daemon serves {store} there (a mount without a supervisor, or another STORE or MOUNTPOINT, needs a restart)"
         );
         return Err(Error::new(Kind::NotFound, why));
     };
@@ -55,11 +56,22 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     {
         return Err(Error::new(Kind::Busy, "its daemon has just been replaced (try again)"));
     }
-    let status = status_of(daemon);
-    let mut options =
-        [running_options(daemon, &running_argv, &status), spelled::effective_options_for_display(argv, true)];
-    let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let mut argv = argv.to_vec();
+    if args.max_wait.is_some()
+        && memory::open_memfd_of_process(supervisor.pid, memory::STORE_OUTLINE_MEMFD).is_none()
+    {
+        // Such a supervisor may fall back on its own program, which refuses the option.
+        argv.retain(|word| !word.as_encoded_bytes().starts_with(b"--max-wait="));
+        print_to_stderr(
+            "warning: --max-wait has no effect until the supervisor of version 0.5 or older is replaced (restart the service, or use --take-over outside systemd)",
+        );
+    }
+    let status = status_of(daemon);
+    let mut options = [
+        running_options(daemon, &running_argv, &status),
+        spelled::effective_options_for_display(&argv, true),
+    ];
+    let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let mut underlay = UndoableMountpointChanges::default();
     if was_sealed {
         // If the directory under the mount was made immutable, a reload keeps it so, whatever the new options say.

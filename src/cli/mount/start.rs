@@ -110,11 +110,6 @@ impl<'a> DaemonStartup<'a> {
         let drive = args.drive_to_check();
         let may_have_stand_in = args.connection_from_supervisor().is_some() && situation.allows_stand_in();
         let outline = may_have_stand_in.then(StoreSummaryMemfd::of_supervisor).flatten();
-        if args.max_wait.is_some() && outline.is_none() {
-            log::warn!(
-                "--max-wait has no effect until the supervisor of version 0.5 or older is replaced (restart the service, or use --take-over outside systemd)"
-            );
-        }
         let awaits_connection = turn.is_some();
         Ok(DaemonStartup {
             args,

@@ -75,6 +75,8 @@ spec:
             {{- if ne $maxWait "none" }}
             # An image that lacks an option ignores it in the form x-fencefs.NAME.
             - --options=x-fencefs.max-wait={{ $maxWait }}
+            {{- else }}
+            - --options=x-fencefs.no-max-wait
             {{- end }}
             {{- /* kubelet evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space, and 5 % of free inodes. */}}
             {{- $mayBeKubelets := has $drive.type (list "kubelet" "manual") }}

@@ -51,7 +51,8 @@ impl OptionsInForce {
     }
 
     pub(in crate::cli) fn require_supervisor(&self) -> Result<()> {
-        let why = "no supervised daemon serves it (unmount it, and mount it again as root with --supervise)";
+        let why =
+            "no supervised daemon serves it (unmount it, and mount it again as root, without --no-supervise)";
         self.supervised_daemon.map(drop).ok_or_else(|| Error::new(Kind::NotFound, why))
     }
 

@@ -62,7 +62,12 @@ fn has_passthrough_off(args: &MountArgs) -> bool {
 const OPTIONS: &[(&str, OptionForwarding, OptionReloadRule, OptionVisibility)] = &[
     ("help foreground reload ready-pipe handed interim trial keep-stderr", CommandLineOnly, Ignored, Nobody),
     ("options", CommandLineOnly, KERNEL_OPTIONS_RELOAD_RULE, Everybody),
-    ("preset no-make-mountpoint no-seal-mountpoint no-defer-temp-files", Command, Ignored, Nobody),
+    (
+        "preset no-make-mountpoint no-seal-mountpoint no-max-wait no-defer-temp-files",
+        Command,
+        Ignored,
+        Nobody,
+    ),
     ("no-supervise", Command, Fixed("--supervise", |_, new| new.no_supervise), Nobody),
     ("supervise", Supervisor, Ignored, Everybody),
     ("take-over", Supervisor, Ignored, Nobody),
