@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::harness::{BINARY, Builder, Mount, wait_until};
@@ -128,23 +128,24 @@ fn a_blocked_reader_takes_signals_and_holds_up_no_hand_over() {
     assert_eq!(blocked.run("keys(fd)"), json!([]));
 }
 
+/// The manual's two ways to follow the feed. A blocking read would neither stop nor freeze.
 #[test]
-fn the_command_can_be_stopped_while_it_waits() {
-    if !can_mount() {
-        return;
-    }
-    let mut m = Builder::new().mount();
-    let mut events = Command::new(BINARY).arg("events").arg(&m.mnt).spawn().unwrap();
-    let read = |name: &str| std::fs::read_to_string(format!("/proc/{}/{name}", events.id())).unwrap();
-    let open = format!("ls -l /proc/{}/fd | grep -c .fencefs/events || true", events.id());
-    assert!(wait_until(PATIENCE, || m.shell(&open).ok().trim() == "1"));
-    // Only a wait outside FUSE lets a program stop or freeze at once.
-    assert!(wait_until(PATIENCE, || read("syscall").starts_with(&format!("{} ", libc::SYS_ppoll))));
-    kill_process(Pid::from_child(&events), Signal::STOP).unwrap();
-    assert!(wait_until(PATIENCE, || read("status").contains("(stopped)")));
-    kill_process(Pid::from_child(&events), Signal::CONT).unwrap();
-    m.umount();
-    assert!(events.wait().unwrap().success());
+fn a_reader_that_follows_the_manual_can_be_stopped_and_frozen() {
+    crate::host::on_a_host(
+        r#"$F mount $S $R; mkdir cgroups; mount -t cgroup2 none cgroups; group=$(mktemp -d -p cgroups fencefs-test-XXXXXX)
+           trap 'kill -9 $(jobs -p) || true; wait; rmdir $group' EXIT
+           await() { timeout 60 sh -c "until $1; do sleep 0.05; done"; }
+           pauses() {
+               await "ls -l /proc/$1/fd | grep .fencefs/events"; await "grep poll /proc/$1/wchan"
+               kill -STOP $1; await "grep stopped /proc/$1/status"; kill -CONT $1
+               echo $1 > $group/cgroup.procs; echo 1 > $group/cgroup.freeze; await "grep 'frozen 1' $group/cgroup.events"
+               echo 0 > $group/cgroup.freeze; stop $1
+           }
+           $F events $R & pauses $!
+           python3 -c 'import os, select, sys
+feed = select.poll(); feed.register(os.open(sys.argv[1], os.O_RDONLY | os.O_NONBLOCK), select.POLLIN); feed.poll()' $R/.fencefs/events & pauses $!
+           $F umount $R"#,
+    );
 }
 
 #[test]
