@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn the_options_in_force_have_no_credentials_and_survive_a_second_parse() {
-        let line = "fencefs mount /s /m -o noexec,size=1G,nofail --supervise --watchdog 5s --coordinator etcd://h:1/p?ca=c";
+        let line = "fencefs mount /s /m -o noexec,size=1G,nofail --supervise --no-max-wait --watchdog 5s --coordinator etcd://h:1/p?ca=c";
         let (_, argv) = crate::cli::parse_mount(line.split(' ').map(Into::into).collect()).unwrap();
         let shown = "--supervise --watchdog=5s --size=1G --coordinator=etcd://h:1/p --options=noexec";
         assert_eq!(effective_options_for_display(&argv, true).join(" "), shown);
@@ -130,7 +130,7 @@ mod tests {
     /// Pins the exact arguments, since supervisors and daemons of other releases exchange them.
     #[test]
     fn each_process_gets_its_words() {
-        let line = "fencefs mount /s /m --supervise --take-over --watchdog 5s --seal-mountpoint --require-drive= -o ro,size=1G";
+        let line = "fencefs mount /s /m --supervise --no-max-wait --take-over --watchdog 5s --seal-mountpoint --require-drive= -o ro,size=1G";
         let (_, mut argv) = crate::cli::parse_mount(line.split(' ').map(Into::into).collect()).unwrap();
         let start = "mount /s /m --foreground --ready-pipe";
         let all = "--seal-mountpoint --options=seal-mountpoint --supervise --take-over --require-drive= --watchdog=5s \
