@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::harness::{BINARY, Builder, can_mount, each_with, fencefs, run};
+use crate::harness::{BINARY, Builder, can_mount, each_with, fencefs};
 use crate::space::full_disk::{modes_of, on_disk};
 
 #[test]
