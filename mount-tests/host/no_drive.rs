@@ -5,11 +5,11 @@ use super::on_a_host;
 /// `V` is the volume of a container, as that sees it. `put NAME` stores a value there.
 const NO_DRIVE: &str = r#"
 printf '[team]\nowner = "2000:0"\nmode = "0700"\nreserve = "20MiB"\n' > tenants
-start() { $F mount $S $R --preset engines --no-keep-awake --require-drive $W/disk --serve-without-drive --tenants $W/tenants --log-file $W/log "$@"; }
+start() { $F mount $S $R --preset engines --no-max-wait --no-keep-awake --require-drive $W/disk --serve-without-drive --tenants $W/tenants --log-file $W/log "$@"; }
 daemon() { pgrep -f -- "$S $R .*--handed"; }
 put() { head -c 1M /dev/zero > $V/$1; }
 is_back() { timeout 60 sh -c "until $F status $R; do sleep 0.1; done" > /dev/null; }
-bare() { $F mount $S $R --preset engines --no-keep-awake --require-drive $W/disk --serve-without-drive --log-file $W/log "$@"; }
+bare() { $F mount $S $R --preset engines --no-max-wait --no-keep-awake --require-drive $W/disk --serve-without-drive --log-file $W/log "$@"; }
 is_away() { timeout 60 sh -c "until $F status $R | grep -q 'missing for.*$1'; do sleep 0.1; done"; }
 is_unused() { timeout 60 sh -c "until $F status $R | grep -q 'unused for.*$1'; do sleep 0.1; done"; }
 free_drive() { timeout 60 sh -c 'until umount disk; do sleep 0.1; done'; }
