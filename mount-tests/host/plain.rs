@@ -69,7 +69,7 @@ fn it_leaves_room_on_a_filesystem_that_has_other_files() {
            fails 0 '^0 problems' $F doctor $R
            fallocate -l 20M disk/later; fill a
            timeout 60 sh -c "until [ \$(df --output=avail -B1 disk | tail -1) -gt $(( room / 10 + (4 << 20) )) ]; do sleep 0.05; done"
-           $F reload $R; [ $(shown quota_bytes) = $quota ]; $F umount $R
-           $F mount $S $R --size 90%; [ $(shown quota_bytes) = $whole ]; $F umount $R"#,
+           $F reload $R; [ $(shown quota_bytes) = $quota ]
+           $F reload $R --size 90%; [ $(shown quota_bytes) = $whole ]; $F umount $R"#,
     );
 }

@@ -31,6 +31,9 @@ use crate::store::{MountSizeSettings, StoreDirectoryOutline};
 use crate::supervision::running_daemon::{self, RunningDaemon};
 use crate::supervision::serving::{DaemonStartReason, StandInConditions};
 
+/// The `--size` that the default quota of a shared filesystem overrides. No real one is 0, so any `--size` ends that quota.
+pub(super) const NO_SIZE: BytesOrDiskPercent = BytesOrDiskPercent::Bytes(0);
+
 /// How long processes other than the daemon wait for a check of the drive. Only the daemon's own check is decisive.
 const SHORT_DRIVE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -563,8 +566,13 @@ impl MountArgs {
             min_free: self.min_free.unwrap_or(BytesOrDiskPercent::Bytes(0)),
             min_free_inodes_percent: self.min_free_inodes.unwrap_or(0),
         };
-        let sizes = if continues_mount { sizes.with_saved_runtime_quota(&self.store) } else { sizes }
-            .or_runtime_quota_from_text(last.runtime_quota_text());
+        let quota_that_overrides = |size| {
+            let sizes = MountSizeSettings { size, ..sizes };
+            let sizes = if continues_mount { sizes.with_saved_runtime_quota(&self.store) } else { sizes };
+            sizes.or_runtime_quota_from_text(last.runtime_quota_text()).kept_quota
+        };
+        let chosen = || quota_that_overrides(NO_SIZE).filter(|_| !self.has_size());
+        let sizes = MountSizeSettings { kept_quota: quota_that_overrides(size).or_else(chosen), ..sizes };
         let mut settings = self.store_settings()?;
         // Apply a quota that was set at run time already now, since recovery and the tenants file are checked against it.
         if let Some(quota) = sizes.kept_quota {

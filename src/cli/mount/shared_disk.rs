@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::args::MountArgs;
+use super::args::{MountArgs, NO_SIZE};
 use crate::config::BytesOrDiskPercent::{self, Bytes, Percent};
 use crate::os::{Dir, mountinfo};
 use crate::store::{MountSizeSettings, Store};
@@ -22,7 +22,8 @@ pub(super) fn set_sizes(args: &MountArgs, place: &MountPaths, store: &Store, mut
     let Some(space) = space else { return store.quotas().set_mount_sizes(sizes) };
     let room = space.available_bytes.saturating_add(store.usage(None).0).min(space.total_bytes);
     sizes.min_free = args.min_free.unwrap_or(Bytes(FREE_SHARE.bytes_of(room)));
-    store.quotas().set_mount_sizes(sizes);
+    let kept_quota = sizes.kept_quota.or(Some(sizes.size));
+    store.quotas().set_mount_sizes(MountSizeSettings { size: NO_SIZE, kept_quota, ..sizes });
     // A quota that is set at run time lasts as long as the mount, so only the first daemon chooses one.
     let quota = QUOTA_SHARE.bytes_of(room).max(LEAST_QUOTA.bytes_of(space.total_bytes));
     if sizes.kept_quota.is_none()
@@ -31,6 +32,7 @@ pub(super) fn set_sizes(args: &MountArgs, place: &MountPaths, store: &Store, mut
         log::warn!(
             "the quota is not lowered for the other files on the store's filesystem (give --size): {e}"
         );
+        store.quotas().set_mount_sizes(sizes);
     }
 }
 
