@@ -20,6 +20,17 @@ fn doctor(script: &str) {
 }
 
 #[test]
+fn a_tenant_whose_values_go_unread_is_found() {
+    doctor(
+        r#"start --size 20MiB; mkdir $R/{rich,starved}; $F quota $R --tenant rich --reserve 16MiB
+           for n in {1..15}; do head -c 1M /dev/zero > $R/rich/$n; done
+           for n in {1..30}; do [ ! -e $R/starved/$n ]; head -c 1M /dev/zero > $R/starved/$n; done; at_rest $R
+           warns traffic "starved has had 0 hits .* the store's quota evicts"; grep 'cure: .*reserves' said
+           no_match 'tenant rich' said"#,
+    );
+}
+
+#[test]
 fn a_good_mount_has_no_finding_and_is_not_changed() {
     doctor(
         r#"printf '[team]\nowner = "2000"\nmode = "0700"\n' > tenants

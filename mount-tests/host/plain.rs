@@ -36,6 +36,14 @@ fn each_default_has_a_step_back_that_a_reload_keeps() {
 }
 
 #[test]
+fn a_reload_that_repeats_the_size_ends_a_quota_that_was_set_since() {
+    plain(
+        r#"$F mount $S $R --size 60MiB; $F quota $R 40MiB; $F reload $R; [ $(shown quota_bytes) = $((40 << 20)) ]
+           $F reload $R --size 60MiB; [ $(shown quota_bytes) = $((60 << 20)) ]; $F umount $R"#,
+    );
+}
+
+#[test]
 fn a_script_can_end_a_mount_in_the_foreground_by_its_pid() {
     plain(
         r#"$F mount -f $S $R & mounted; options | grep -e --supervise

@@ -257,13 +257,37 @@ fn recent_refusal_finding(tenant: &TenantEntry) -> Option<Finding> {
     Some(warning(message, refusals::explain(cause).1))
 }
 
+/// The finding for a tenant that has hardly any hits, because most of its values go before they are read.
+fn early_eviction_finding(tenant: &TenantEntry) -> Option<Finding> {
+    let has_few_hits = tenant.misses >= MIN_MISSES_IMPLYING_ENGINE && tenant.hits < tenant.misses / 10;
+    if !has_few_hits || tenant.evicted_unread_bytes <= tenant.written_bytes / 2 {
+        return None;
+    }
+    let (cause, cure) = match tenant.evictions.iter().max_by_key(|(_, count)| **count)?.0.as_str() {
+        "expired" => ("a time to live", "raise it with fencefs quota --ttl"),
+        "tenant_quota" => refusals::explain("tenant_quota"),
+        "quota" => (
+            "the store's quota",
+            "raise --size, lower other tenants' reserves, or give this tenant a reserve",
+        ),
+        "free_space" => refusals::explain("disk"),
+        _ => return None,
+    };
+    let hits = count_with_noun(tenant.hits, "hit");
+    let message = format!(
+        "tenant {} has had {hits} and {} misses, since {cause} evicts most of its values unread",
+        tenant.name, tenant.misses
+    );
+    Some(warning(message, cure))
+}
+
 pub(super) fn check_tenant_traffic(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut totals = [0; 3];
     for (dir, tenant) in live.tenants() {
         let counts = [tenant.hits, tenant.misses, tenant.written_bytes];
         totals = std::array::from_fn(|at| counts[at].saturating_add(totals[at]));
-        if let Some(finding) = recent_refusal_finding(tenant) {
+        if let Some(finding) = recent_refusal_finding(tenant).or_else(|| early_eviction_finding(tenant)) {
             found.push(finding);
         } else if let [hits, misses @ (MIN_MISSES_IMPLYING_ENGINE..), 0] = counts {
             let message = format!("{} had {misses} misses, but nothing was written to it", dir.display());

@@ -505,8 +505,8 @@ impl MountArgs {
         })
     }
 
-    pub(super) fn has_size(&self) -> bool {
-        self.quota.size.is_some()
+    pub(in crate::cli) fn size(&self) -> Option<BytesOrDiskPercent> {
+        self.quota.size
     }
 
     /// The mountpoint of the drive on which the store must lie (`--require-drive`), if one is named.
@@ -571,7 +571,7 @@ impl MountArgs {
             let sizes = if continues_mount { sizes.with_saved_runtime_quota(&self.store) } else { sizes };
             sizes.or_runtime_quota_from_text(last.runtime_quota_text()).kept_quota
         };
-        let chosen = || quota_that_overrides(NO_SIZE).filter(|_| !self.has_size());
+        let chosen = || quota_that_overrides(NO_SIZE).filter(|_| self.size().is_none());
         let sizes = MountSizeSettings { kept_quota: quota_that_overrides(size).or_else(chosen), ..sizes };
         let mut settings = self.store_settings()?;
         // Apply a quota that was set at run time already now, since recovery and the tenants file are checked against it.

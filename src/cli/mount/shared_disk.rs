@@ -17,7 +17,7 @@ const LEAST_QUOTA: BytesOrDiskPercent = Percent(5);
 
 /// Applies `sizes` to the store, or lower limits if they are only defaults and the filesystem is shared.
 pub(super) fn set_sizes(args: &MountArgs, place: &MountPaths, store: &Store, mut sizes: MountSizeSettings) {
-    let is_limited = !args.has_size() && is_shared(place);
+    let is_limited = args.size().is_none() && is_shared(place);
     let space = is_limited.then(|| Dir::open_root(&place.store).and_then(|dir| dir.space()).ok()).flatten();
     let Some(space) = space else { return store.quotas().set_mount_sizes(sizes) };
     let room = space.available_bytes.saturating_add(store.usage(None).0).min(space.total_bytes);

@@ -51,8 +51,7 @@ impl OptionsInForce {
     }
 
     pub(in crate::cli) fn require_supervisor(&self) -> Result<()> {
-        let why =
-            "no supervised daemon serves it (unmount it, and mount it again as root, without --no-supervise)";
+        let why = "no supervised daemon serves it (fencefs doctor names the cure)";
         self.supervised_daemon.map(drop).ok_or_else(|| Error::new(Kind::NotFound, why))
     }
 
