@@ -323,6 +323,19 @@ fn every_directory_of_the_data_is_made_again() {
 }
 
 #[test]
+fn an_idle_tenant_outlasts_a_cleaner_of_empty_directories() {
+    crate::harness::once(|m| {
+        m.shell(&format!(
+            "mkdir -m 750 $R/idle; {BINARY} quota $R --tenant idle 1MiB; at_rest $R; rm -r $S/data/t/idle"
+        ))
+        .ok();
+        m.remount();
+        m.shell(&format!("[ $(stat -c %a $R/idle) = 750 ]; {BINARY} quota $R --tenant idle | grep '1 MiB'"))
+            .ok();
+    });
+}
+
+#[test]
 fn a_cleaner_finds_the_files_of_an_open_store_young() {
     crate::harness::once(|m| {
         m.shell(

@@ -89,18 +89,26 @@ fn a_drive_that_forgets_its_last_changes_brings_nothing_back() {
                killed=$(cat $S/lock); kill -STOP $killed
                python3 -c "import fcntl, os; fcntl.ioctl(os.open('disk', 0), 0x8004587D, bytes([2, 0, 0, 0]))"
                if [ "${1:-}" = crash ]; then kill -9 $killed; else kill -CONT $killed; bare --reload; fi
-               is_away ''; free_drive; mount -o loop img disk; is_back
+               is_away ''; free_drive; mount -o loop img disk; bare --reload; is_back
            }
-           bare; mkdir $M/{deleted,folder} $R/kept; $F quota $R --tenant kept 1MiB --evict never
-           for key in $M/{unasked,unlinked,moved,replaced,deleted/key,folder/key,pinned,unpinned} $R/kept/{key,first}; do echo old > $key; done
-           $F pin $M/{pinned,unpinned}; sync $M
+           bare; mkdir -m 755 $M/{deleted,folder} $R/{kept,kept/empty,gone,open,open/inner}; $F quota $R --tenant kept 1MiB --evict never
+           for key in $M/{unasked,unlinked,moved,replaced,deleted/key,folder/key,pinned,unpinned,retained} $R/kept/{key,first,expired}; do echo old > $key; done
+           $F pin $M/{pinned,unpinned}; $F pin --for 1h $M/retained; sync $M
            rm $M/unlinked; mv $M/{moved,aside}; echo new > $M/replaced; at_rest $R; forget crash
            [ ! -e $M/unlinked ]; [ ! -e $M/moved ]; [ "$(cat $M/replaced)" != old ]
            rm -r $M/deleted; forget; [ ! -e $M/deleted ]
            rm $M/pinned; forget; [ ! -e $M/pinned ]
            $F unpin $M/unpinned; rm $M/unpinned; forget; [ ! -e $M/unpinned ]
            rm $R/kept/key; forget; [ ! -e $R/kept/key ]
-           mv $R/kept/{first,second}; forget; [ $(ls $R/kept) = second ]
+           mv $R/kept/{first,second}; forget; [ ! -e $R/kept/first ]; [ -e $R/kept/second ]
+           echo new > $R/kept/second; forget; [ "$(cat $R/kept/second)" != old ]
+           rmdir $R/kept/empty; forget; [ ! -e $R/kept/empty ]
+           rmdir $R/gone; forget; [ ! -e $R/gone ]
+           chmod 700 $R/open; forget; [ $(stat -c %a $R/open) = 700 ]
+           chmod 700 $R/open/inner; forget; [ $(stat -c %a $R/open/inner) = 700 ]
+           setfattr -n user.fencefs.ttl -v 1 $R/kept/expired; timeout 60 sh -c "while [ -e $R/kept/expired ]; do sleep 0.1; done"
+           forget; [ ! -e $R/kept/expired ]
+           mv $M/{retained,held}; forget; [ $(cat $M/held) = old ]
            mv $M/{folder,renamed}; forget; [ ! -e $M/folder ]
            [ "$(echo $(cat $M/{unasked,renamed/key}))" = 'old old' ]; $F status $R --check; $F umount $R"#,
     );
@@ -135,6 +143,15 @@ fn a_drive_that_returns_after_a_spare_one_and_has_kept_values_needs_a_new_mount(
            plug img; is_unused 'mount again'; [ ! -e $M/pinned ]; fails 1 'No such device' cat $R/kept/key; $F umount $R
            bare; [ "$(echo $(find $R -type f -printf '%P\n' | sort))" = 'default/pinned kept/key' ]
            echo new > $R/cleared/key; [ $(getfattr --absolute-names --only-values -n user.fencefs.epoch $R/cleared/key) = 2 ]; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_drive_that_returns_after_a_spare_one_gets_the_changes_of_its_directories() {
+    without_drive(
+        r#"truncate -s 128M spare; mkfs.ext4 -q spare; bare; mkdir -m 777 $R/{gone,closed} $M/{gone,kept}; swap_to spare
+           rmdir {$R,$M}/gone; chown 2000 $R/closed; chmod 700 $R/closed; swap_to img
+           [ "$(echo $(ls $R) $(ls $M) $(stat -c '%u %a' $R/closed))" = 'closed default kept 2000 700' ]; $F umount $R"#,
     );
 }
 

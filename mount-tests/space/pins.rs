@@ -70,8 +70,9 @@ fn a_power_loss_spares_what_is_kept() {
     let script = r#"cd $W/mnt; mkdir atomic plain; seq 9000 > $W/value
         for tenant in atomic plain; do $F quota $W/mnt --tenant $tenant --evict never 8MiB; done
         setfattr -n user.fencefs.writes -v atomic atomic
-        : > default/parts.tmp; echo old | tee default/{all,renamed,early}; sync default
-        $F pin default/early
+        : > default/parts.tmp; echo old | tee default/{all,renamed,early,swapped}; sync default
+        $F pin default/early; cat $W/value > default/other
+        python3 -c "import ctypes; assert ctypes.CDLL(None).renameat2(-100, b'default/other', -100, b'default/swapped', 2) == 0"
         python3 -c "import os
 with open('default/next', 'w') as file: os.rename('default/next', 'default/early'); file.write(open('$W/value').read())"
         for key in default/{all,renamed.tmp}; do cat $W/value > $key; done; mv default/renamed{.tmp,}
@@ -83,7 +84,7 @@ with open('default/next', 'w') as file: os.rename('default/next', 'default/early
         $F umount $W/mnt || umount -l $W/mnt || true
         timeout 60 sh -c "until umount $W/disk; do sleep 0.1; done"
         mount -o loop $W/img $W/disk; $F mount $S $W/mnt
-        for key in pinned synced overwritten parts all renamed early; do cmp $W/value $D/$key; done
+        for key in pinned synced overwritten parts all renamed early swapped; do cmp $W/value $D/$key; done
         cat $W/value $W/value | cmp - $W/mnt/atomic/closed; [ -e $W/mnt/plain/made ]"#;
     modes_of("64MiB", |m, mount| on_disk(m, "256M", "", mount, script));
 }

@@ -173,9 +173,7 @@ impl AttributeEditor {
             handle.check_not_cancelled_by_removal()?;
             handle.refuse_growth_for_map(size)?;
             let file = handle.file_to_change()?;
-            let in_place = || {
-                self.capacity.truncate_and_adjust_space_grant(id, file, size, || os::truncate(&**file, size))
-            };
+            let in_place = || self.editor.truncate_in_place(id, file, size);
             return handle.writing.as_deref().map_or_else(in_place, resize);
         }
         self.opens.open_inode_of(id).inspect(|open| open.note_in_place_edit());
@@ -223,9 +221,11 @@ impl AttributeEditor {
                 && set_id::mode_after_acl_change(who, mode, attr.gid) != mode;
             set.mode = is_taken.then(|| set_id::mode_after_write(who, mode, attr.gid));
         }
-        subject
-            .into_staged_or_unlinked_file()
-            .map_or_else(|| self.attributes.set_attr(id, &set), |file| attributes::apply(&*file, &set))?;
+        match subject.into_staged_or_unlinked_file() {
+            Some(file) => attributes::apply(&*file, &set)?,
+            None if only_times => self.attributes.set_attr(id, &set)?,
+            None => self.attributes.set_permissions_for_client(id, &set)?,
+        }
         if only_times && set.atime != SetTime::Keep {
             // Clients touch a key to keep it from eviction. A truncation sets only the modification time.
             self.hits.record_use_without_hit(id, self.opens.processes.opener_for_eviction_order(who));

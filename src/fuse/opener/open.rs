@@ -464,7 +464,7 @@ impl FileOpener {
             self.opens.open_inode_of(id).map_or(Ok(()), |open| open.require_same_record_file(&file))?;
             if op.flags.truncates() {
                 self.editor.outdate_checksum(id);
-                self.capacity.truncate_and_adjust_space_grant(id, &file, 0, || os::truncate(&*file, 0))?;
+                self.editor.truncate_in_place(id, &file, 0)?;
             }
             // A memory map can fill the file's holes unseen by the daemon, so reserve their space now.
             self.capacity.grant_space_up_to_offset(id, &file, 0)?;

@@ -73,6 +73,22 @@ impl AttributeWriter {
         }
     }
 
+    /// [`AttributeWriter::set_attr`] for a program's chmod or chown. No power loss opens a tenant again, and no failed drive
+    /// a directory.
+    pub(crate) fn set_permissions_for_client(&self, id: NodeId, set: &SetAttr) -> Result<()> {
+        let is_tenant = self.records.is_tenant_dir(id);
+        let is_inner_directory = id != crate::store::index::ROOT && self.records.is_directory(id);
+        if !(is_tenant || is_inner_directory && self.horizon.may_lose_changes_with_drive()) {
+            return self.set_attr(id, set);
+        }
+        crate::at_once::require_blocking_allowed("a sync")?;
+        self.set_attr(id, set)?;
+        match self.open_record_for_attributes(id)? {
+            Some(record) => os::sync_file(&record),
+            None => self.records.tenant_epoch_of(id)?.top.with(|top| os::sync_file(top)),
+        }
+    }
+
     /// Reads a short attribute that the mount keeps on the directory of a node's tenant.
     pub(crate) fn read_tenant_dir_xattr(&self, id: NodeId, name: &str) -> Result<Option<Vec<u8>>> {
         self.records.tenant_epoch_of(id)?.top.with(|top| os::xattr_get(top, name, 8))
@@ -324,7 +340,9 @@ impl AttributeWriter {
             |file, _| {
                 let old = own_ttl(file)?;
                 let before = os::stat(file)?.allocated_bytes();
-                self.lifetimes.set_ttl_of_staged_or_unlinked(file, seconds)?;
+                let set = || self.lifetimes.set_ttl_of_staged_or_unlinked(file, seconds).map(drop);
+                // A returning drive keeps such a value even if it has expired since.
+                if self.records.is_kept(id) { self.horizon.change_lastingly(file, set) } else { set() }?;
                 // Space is reserved after the write, because only the write shows whether the attribute fits in the
                 // inode or takes a block. If the space is refused, the old time to live is restored.
                 let grown = os::stat(file)?.allocated_bytes().saturating_sub(before);

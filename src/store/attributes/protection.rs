@@ -38,6 +38,21 @@ impl AttributeWriter {
         renamed
     }
 
+    /// Prepares the exchange of two values, after which a pinned or synced key must still survive a power loss.
+    pub(in crate::store) fn write_out_both_if_one_must_last(
+        &self,
+        values: [(NodeId, &File, &mut Record); 2],
+    ) -> Result<()> {
+        let mut must_last = false;
+        for (_, file, record) in &values {
+            must_last |= record.pinned || self.horizon.was_synced_by_program(file)?;
+        }
+        for (id, file, record) in values.into_iter().filter(|_| must_last) {
+            record.synced = self.write_out_value(id, file)?;
+        }
+        Ok(())
+    }
+
     /// Unpins the source of a failed rename, and gives it the retention `until`.
     fn reset_protection(
         &self,

@@ -22,12 +22,14 @@
 
 use std::collections::HashSet;
 use std::fs::File;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::Disk;
 use super::ended::EndedRecords;
 use super::health::{DiskErrorSequenceNumber, ValueId};
+use crate::at_once::require_blocking_allowed;
 use crate::config::limits;
 use crate::error::{Error, Result};
 use crate::format::record::Record;
@@ -167,6 +169,20 @@ impl LastSyncTracker {
     /// Whether a change that is not on the disk yet could be undone while the mount lives.
     pub(in crate::store) fn may_lose_changes_with_drive(&self) -> bool {
         self.ended.is_some()
+    }
+
+    /// Makes a change to `file`, and syncs it if a failing drive could undo it while the mount lives.
+    pub(in crate::store) fn change_lastingly(
+        &self,
+        file: impl AsFd,
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        if !self.may_lose_changes_with_drive() {
+            return change();
+        }
+        require_blocking_allowed("a sync")?;
+        change()?;
+        os::sync_file(file)
     }
 
     /// Notes that the file `inode` is no longer the record of `digest`.

@@ -258,11 +258,21 @@ impl ValueEditor {
         let (file, _) = self
             .open_and_mark_as_edited(id)?
             .ok_or_else(|| Error::new(Kind::NotFound, "no such key any more"))?;
-        let done = self
-            .capacity
-            .truncate_and_adjust_space_grant(id, &file, size_bytes, || os::truncate(&file, size_bytes));
+        let done = self.truncate_in_place(id, &file, size_bytes);
         self.end_edit(id, &file)?;
         done
+    }
+
+    /// Sets the length of a value that is being edited. What this cuts off does not return with a failed drive.
+    pub(crate) fn truncate_in_place(&self, id: NodeId, file: &File, size_bytes: u64) -> Result<()> {
+        let truncate = || {
+            self.capacity
+                .truncate_and_adjust_space_grant(id, file, size_bytes, || os::truncate(file, size_bytes))
+        };
+        if self.horizon.may_lose_changes_with_drive() && size_bytes < os::stat(file)?.size_bytes {
+            return self.horizon.change_lastingly(file, truncate);
+        }
+        truncate()
     }
 
     /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or

@@ -48,6 +48,10 @@ impl Records {
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.lock_key(id)? else { return Ok(false) };
         let place = &locked.place;
+        let must_sync = self.horizon.may_lose_changes_with_drive() && self.is_kept(id);
+        if must_sync {
+            crate::at_once::require_blocking_allowed("a sync")?;
+        }
         self.delete_rename_leftover_record(&tenant_epoch, place)?;
         let was = {
             let mut index = self.index.lock();
@@ -63,10 +67,11 @@ impl Records {
             return Ok(true);
         }
         let deleted = self.delete_record(&tenant_epoch, place);
-        deleted
-            .inspect_err(|_| self.index.lock().relink_empty_dir(&tenant_epoch, was))?
-            .outcome
-            .map(|()| true)
+        deleted.inspect_err(|_| self.index.lock().relink_empty_dir(&tenant_epoch, was))?.outcome?;
+        if must_sync {
+            self.sync_shard_of(&tenant_epoch, place)?;
+        }
+        Ok(true)
     }
 
     /// Calls `visit` with the key and kind of each node's record. The caller must keep the keys from changing

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Records;
 use super::lookup::LockedKey;
 use crate::error::{Kind, Result};
-use crate::key::{Digest, RecordKind};
+use crate::key::Digest;
 use crate::os::{Attr, Dir, RenameHow, Timespec};
 use crate::store::disk::AppliedDiskChange;
 use crate::store::disk::open_shards::ShardId;
@@ -213,16 +213,17 @@ impl Records {
         self.horizon.note_ended_record(digest, inode);
     }
 
-    /// Whether an unlink or a rename of a node must be synced, since a returning drive could not be rid of its old name.
-    pub(in crate::store) fn must_sync_change_of_name(&self, id: NodeId) -> bool {
-        self.horizon.may_lose_changes_with_drive() && (self.is_kept(id) || self.is_directory(id))
+    /// Whether a change that is not on the disk yet could be undone while the mount lives.
+    pub(in crate::store) fn may_lose_changes_with_drive(&self) -> bool {
+        self.horizon.may_lose_changes_with_drive()
     }
 
-    /// Syncs the directory that holds a key's record, or for a directory's key the one that records its rename.
-    pub(in crate::store) fn sync_name(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
-        if place.kind == RecordKind::Directory {
-            return tenant_epoch.dir.sync();
-        }
+    /// Syncs the directory that holds a key's record.
+    pub(in crate::store) fn sync_shard_of(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+    ) -> Result<()> {
         self.disk.open_shard_dir(tenant_epoch, place.digest)?.map_or(Ok(()), |shard| shard.sync())
     }
 

@@ -20,7 +20,8 @@ impl StandInTransfer {
     ) -> Result<()> {
         let is_unused = *self.was_unused.get_or_init(|| self.has_no_keys_or_extra_tenants());
         let is_replacement = last.is_of_another_store(&self.root);
-        let is_blank = is_replacement && is_unused;
+        // A store that has served this mount before has only older settings.
+        let is_blank = is_replacement && (is_unused || last.descends_from(&self.root));
         let list =
             read_root_file(&self.root.dir, layout::SUPERSEDED_KEYS_FILE, "the list of superseded keys")?;
         let written = superseded::parse_superseded_keys(list.as_deref().unwrap_or_default());

@@ -19,7 +19,7 @@ pub(in crate::store) type StandInDirToRealDirMap = HashMap<NodeId, NodeId>;
 struct DirectoryCopier<'a> {
     stand_in: &'a StandInTransfer,
     store: &'a StandInTransfer,
-    /// The real store is on a new drive, and has no settings of its own.
+    /// The real store is on a new drive or an outdated one, and has no settings that count.
     is_blank: bool,
     alike: StandInDirToRealDirMap,
     /// How many more directory records may be written for the tenant that is being copied.

@@ -6,7 +6,7 @@ use super::outline::StoreDirectoryOutline;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
-use crate::store::index::{NodeId, NodeState};
+use crate::store::index::{NodeId, NodeState, ROOT};
 
 /// One pass over one tenant.
 struct Dropper<'a> {
@@ -39,17 +39,16 @@ impl StandInTransfer {
         let mut has_dropped = false;
         for tenant in &self.records.tenant_names() {
             let top = self.tree.tenant_node(tenant)?;
-            if self.index.lock().is_never_evicted(top) || self.tree.does_tenant_refuse_changes(top) {
+            if self.tree.does_tenant_refuse_changes(top) {
                 continue;
             }
             let progress = LongStep::begin(LongStepKind::Deleting);
             let mut dropper = Dropper { store: self, stand_in, tenant, top, progress, has_dropped: false };
-            if follows_another_store {
-                // An attached directory has served beside the other store too.
-                dropper.drop_all_values(|id| !self.records.is_in_legacy_directory(id))?;
-            }
-            if let Some(names) = names.tenants.get(tenant) {
+            if let Some(names) = names.tenants.get(tenant).filter(|_| !self.records.is_kept(top)) {
                 dropper.drop_names(names, last)?;
+            }
+            if follows_another_store {
+                dropper.drop_what_another_store_has_replaced(last)?;
             }
             has_dropped |= dropper.has_dropped;
         }
@@ -96,6 +95,23 @@ impl Dropper<'_> {
         Ok(())
     }
 
+    /// Drops the tenant's values, and the directories that were deleted in that store, which may include the tenant's own.
+    fn drop_what_another_store_has_replaced(&mut self, last: &StoreDirectoryOutline) -> Result<()> {
+        let store = self.store;
+        // An attached directory has served beside the other store too.
+        let directories = self.drop_all_values(|id| !store.records.is_in_legacy_directory(id))?;
+        let Some(stand_in) = self.stand_in.filter(|_| last.descends_from(&store.root)) else { return Ok(()) };
+        for dir in directories.into_iter().skip(1).rev() {
+            self.drop_directory(dir)?;
+        }
+        if stand_in.tree.tenant_node(self.tenant).is_err()
+            && let Err(e) = store.namespace.remove_dir(ROOT, self.tenant.as_str().as_bytes())
+        {
+            log::info!("tenant {} returns with its drive: {e}", self.tenant);
+        }
+        Ok(())
+    }
+
     /// The node of a key, or the value or symbolic link at which its path ends.
     fn find(&self, key: &Key) -> Option<NodeId> {
         let records = &self.store.records;
@@ -130,10 +146,10 @@ impl Dropper<'_> {
         Ok(())
     }
 
-    /// Drops the tenant's values. Its directories stay, since programs make theirs only once.
-    fn drop_all_values(&mut self, select: impl Fn(NodeId) -> bool) -> Result<()> {
+    /// Drops the tenant's values, and returns its directories. Those stay, since programs make theirs only once.
+    fn drop_all_values(&mut self, select: impl Fn(NodeId) -> bool) -> Result<Vec<NodeId>> {
         self.drop_values_below(self.store.tree.directory_for_non_path_keys(self.tenant)?, &select)?;
-        self.drop_values_below(self.top, &select).map(drop)
+        self.drop_values_below(self.top, &select)
     }
 
     fn drop_tree(&mut self, id: NodeId) -> Result<()> {
@@ -166,7 +182,7 @@ impl Dropper<'_> {
     }
 
     fn drop_value(&mut self, id: NodeId) -> Result<()> {
-        if self.store.records.is_pinned(id) {
+        if self.store.records.is_kept(id) {
             return Ok(());
         }
         let (dir, name) = self.store.tree.parent_and_name(id)?;

@@ -50,6 +50,9 @@ pub(crate) struct StoreDirectoryOutline {
     /// removal. [`DELETED_TENANTS`] stands for those that the baseline has replaced. It is not saved in the store.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     cleared_stores: BTreeMap<String, BTreeSet<String>>,
+    /// The IDs of the stores whose place this one has taken while the mount lived. They are not saved in the store.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    earlier_stores: BTreeSet<String>,
 }
 
 impl StoreDirectoryOutline {
@@ -168,6 +171,11 @@ impl StoreDirectoryOutline {
         !self.is_empty() && self.storage_id != root.storage_id().to_string()
     }
 
+    /// Whether `root` has served this mount before the store of this outline.
+    pub(super) fn descends_from(&self, root: &StoreRoot) -> bool {
+        self.earlier_stores.contains(&root.storage_id().to_string())
+    }
+
     /// Parses the JSON form, ignoring trailing bytes left from a longer text. Incomplete JSON gives an empty result.
     pub(crate) fn parse(text: &[u8]) -> StoreDirectoryOutline {
         let first = serde_json::Deserializer::from_slice(text).into_iter().next();
@@ -224,6 +232,7 @@ impl StoreDirectoryOutline {
             mount_quota: self.mount_quota.clone(),
             pins: self.pins.clone(),
             cleared_stores: self.cleared_stores.clone(),
+            earlier_stores: self.earlier_stores.clone(),
         }))
     }
 }
@@ -243,8 +252,12 @@ impl StandInTransfer {
         let mut outline = StoreDirectoryOutline {
             storage_id: self.root.storage_id().to_string(),
             pins: self.pinned_keys(),
+            earlier_stores: last.earlier_stores.clone(),
             ..StoreDirectoryOutline::default()
         };
+        if last.is_of_another_store(&self.root) {
+            outline.earlier_stores.insert(last.storage_id.clone());
+        }
         outline.note_removals(
             self.removing.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)),
         );
@@ -331,6 +344,7 @@ impl StandInTransfer {
         let mut kept = outline.clone();
         kept.pins.clear();
         kept.cleared_stores.clear();
+        kept.earlier_stores.clear();
         kept.directories.retain(|path, _| is_removed(path) != Some(true));
         kept
     }

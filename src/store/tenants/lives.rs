@@ -256,8 +256,15 @@ impl TenantEditor {
         if !self.index.lock().is_tenant_empty(tenant_epoch.number) {
             return Err(Error::new(Kind::NotEmpty, "the tenant holds keys"));
         }
+        let must_sync = self.records.may_lose_changes_with_drive();
+        if must_sync {
+            crate::at_once::require_blocking_allowed("a sync")?;
+        }
         self.records.flush_legacy_bucket_deletions()?;
         self.remove_empty_tenant_dirs(tenant_epoch)?;
+        if must_sync {
+            self.disk.tenants_dir().sync()?;
+        }
         let mut index = self.index.lock();
         index.mark_tenant_removed(tenant_epoch.number);
         index.drop_dir_for_non_path_keys(tenant_epoch.number);
