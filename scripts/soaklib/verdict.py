@@ -71,7 +71,6 @@ class Tally:
         if call.ended - call.began > self.longest_seconds:
             self.longest_seconds = call.ended - call.began
             self.longest_call = call.name
-        self.gets += call.name == "open"
         if call.error:
             failure = f"{call.name} {errno.errorcode[call.error]}"
             if event.allows(call):
@@ -80,8 +79,6 @@ class Tally:
                 self.forbidden[f"{call.tenant} got {failure}"] += 1
         elif call.name == "rename":
             self.puts += 1
-        elif call.name == "read":
-            self.hits += 1
 
 
 def event_at(events: Sequence[Event], time: float) -> Event:
@@ -89,13 +86,16 @@ def event_at(events: Sequence[Event], time: float) -> Event:
 
 
 def tallies(events: Sequence[Event], record: Record) -> dict[str, Tally]:
-    """A call counts for the event in which it ended."""
+    """A call counts for the event in which it ended, and a get for the one in which it began."""
     by_name = {event.name: Tally() for event in events}
     for event in events:
         by_name[event.name].times += 1
     for call in record.calls:
         event = event_at(events, call.ended)
         by_name[event.name].add(call, event)
+        at_start = by_name[event_at(events, call.operation_began).name]
+        at_start.gets += call.name == "open"
+        at_start.hits += call.name == "read" and not call.error
     for wrong in record.wrong:
         by_name[event_at(events, wrong.at).name].forbidden[f"{wrong.tenant} got {wrong.what}"] += 1
     return by_name
