@@ -206,9 +206,13 @@ impl LastSyncTracker {
         let mut asked = self.asked.lock();
         *asked = at;
         let text = format!("{}.{}", at.sec, at.nsec);
-        self.disk.spare_blocks().release_and_retry_if_disk_full(|| {
+        // The sync has succeeded, so a full disk must not fail it.
+        if let Err(e) =
             os::xattr_set(self.disk.data_dir(), ASKED_SYNC_TIME_XATTR, text.as_bytes(), XattrMode::Set)
-        })
+        {
+            log::info!("the next daemon will not know which values a program has synced: {e}");
+        }
+        Ok(())
     }
 
     /// Returns whether a program has synced a record, by itself or with the whole store.
