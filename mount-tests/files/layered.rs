@@ -83,6 +83,30 @@ fn a_put_that_starts_over_right_after_a_removal_succeeds() {
     );
 }
 
+/// The fail points let the timer discard the removed file in the middle of the rename of the newer one.
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_rename_ignores_a_removed_file_that_is_discarded_meanwhile() {
+    each_with(
+        |b| {
+            b.arg("--defer-temp-files")
+                .env("FAILPOINTS", "close.overdue=sleep(700);rename.chosen=sleep(1000)")
+        },
+        |m| {
+            write_layer(m, "spanning", 0);
+            m.control("remove-all tenant=default wait=60s").0.unwrap();
+            write_layer(m, "spanning", 1);
+            assert_eq!(rename(m, "spanning"), Err(ErrorKind::NotFound));
+            assert!(!m.key("spanning").exists());
+
+            write_layer(m, "restarted", 0);
+            m.control("remove-all tenant=default wait=60s").0.unwrap();
+            fs::write(m.key("restarted.tmp"), "whole").unwrap();
+            assert_eq!(rename(m, "restarted"), Ok(()));
+        },
+    );
+}
+
 #[test]
 fn a_put_whose_first_part_was_evicted_is_not_published() {
     let evict_all = |m: &mut Mount| {

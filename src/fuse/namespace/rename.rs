@@ -130,13 +130,15 @@ impl DirectoryEditor {
         if own.as_ref().is_some_and(|writing| !writing.state(WriteState::is_closed_awaiting_rename)) {
             require_blocking_allowed("a publication by rename")?;
         }
+        stall!("rename.chosen");
         let _names = self.lock_names_and_await_publications(&names, own.as_ref().map(|writing| writing.node));
         let mut source = self.records.child(from.dir, &from.name);
         let target = self.records.child(to.dir, &to.name);
         if source.is_some() {
             // If a removal has cancelled the caller's closed temporary file, the name belongs to the newer value.
+            // The timer may have discarded that file by now.
             own.take_if(|own| {
-                own.state(WriteState::is_closed_awaiting_rename)
+                own.state(|write| write.is_closed_awaiting_rename() || !write.is_open())
                     && own.tenant_epoch.fence.admits(own.tenant_epoch.epoch).is_err()
             });
         }

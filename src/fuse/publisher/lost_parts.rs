@@ -139,8 +139,8 @@ impl ValuePublisher {
         }
         require_blocking_allowed("a temporary file that may lack a part")?;
         let published = self.records.child(at.dir, &at.name);
-        let id = own.map(|own| own.node).or(published);
-        let Some(id) = id.filter(|id| self.records.is_regular_file(*id)) else { return Ok(()) };
+        let mut files = own.map(|own| own.node).into_iter().chain(published);
+        let Some(id) = files.find(|id| self.records.is_regular_file(*id)) else { return Ok(()) };
         let why = "a temporary file was not renamed, since an earlier part of it may have been dropped";
         log::info!("{why}");
         if put.is_none() || self.records.keeps_closed_values(id) || self.records.is_pinned(id) {
