@@ -39,7 +39,9 @@ fn each_default_has_a_step_back_that_a_reload_keeps() {
 fn a_reload_that_repeats_the_size_ends_a_quota_that_was_set_since() {
     plain(
         r#"$F mount $S $R --size 60MiB; $F quota $R 40MiB; $F reload $R; [ $(shown quota_bytes) = $((40 << 20)) ]
-           $F reload $R --size 60MiB; [ $(shown quota_bytes) = $((60 << 20)) ]; $F umount $R"#,
+           $F reload $R --size 60MiB; [ $(shown quota_bytes) = $((60 << 20)) ]
+           $F quota $R 40MiB; $F mount $S $R -o remount,size=60MiB,noexec; [ $(shown quota_bytes) = $((40 << 20)) ]
+           $F mount $S $R -o remount,size=60MiB,noexec; [ $(shown quota_bytes) = $((60 << 20)) ]; $F umount $R"#,
     );
 }
 
@@ -78,6 +80,6 @@ fn it_leaves_room_on_a_filesystem_that_has_other_files() {
            fallocate -l 20M disk/later; fill a
            timeout 60 sh -c "until [ \$(df --output=avail -B1 disk | tail -1) -gt $(( room / 10 + (4 << 20) )) ]; do sleep 0.05; done"
            $F reload $R; [ $(shown quota_bytes) = $quota ]
-           $F reload $R --size 90%; [ $(shown quota_bytes) = $whole ]; $F umount $R"#,
+           fails 0 'added --min-free=[23]MiB' $F reload $R --size 90%; [ $(shown quota_bytes) = $whole ]; $F umount $R"#,
     );
 }

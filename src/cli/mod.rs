@@ -170,6 +170,8 @@ impl From<Error> for EarlyExit {
 struct ParsedCommandLine {
     command: Command,
     daemon_argv: Vec<OsString>,
+    /// The words that were given, with those of `-o` as long options.
+    given: Vec<OsString>,
     /// Whether the command has the option `--json`, and was given it.
     is_json: bool,
 }
@@ -197,6 +199,7 @@ fn parse_over(
     };
     let mut kernel_options = Vec::new();
     let mut remount = None;
+    let mut given = Vec::new();
     if let Some(("mount", mount)) = matches.subcommand() {
         let kept = in_force.map(|it| it.kernel_options.clone()).unwrap_or_default();
         let mut expanded = fstab::expand(&mut root, [kept.clone(), fstab::option_lists(mount)].concat())?;
@@ -209,7 +212,8 @@ fn parse_over(
         kernel_options = expanded.kernel_options;
         remount = expanded.remount.then_some(typed);
         argv.splice(2..2, expanded.long_options);
-        argv.splice(2..2, in_force.map(|it| it.long_options_except(&argv)).unwrap_or_default());
+        given.clone_from(&argv);
+        argv.splice(2..2, in_force.map(|it| it.long_options_except(&given)).unwrap_or_default());
         matches = root.try_get_matches_from_mut(&argv)?;
     }
     if let Some(("mount", mount)) = matches.subcommand() {
@@ -232,7 +236,7 @@ fn parse_over(
     }
     let is_json =
         matches.subcommand().is_some_and(|(_, it)| matches!(it.try_get_one::<bool>("json"), Ok(Some(true))));
-    Ok(ParsedCommandLine { command, daemon_argv, is_json })
+    Ok(ParsedCommandLine { command, daemon_argv, given, is_json })
 }
 
 /// Improves clap's error for an unknown command: gives advice for common guesses, and suggests no hidden command.
@@ -274,16 +278,17 @@ fn parse_mount(argv: Vec<OsString>) -> Result<(Box<mount::args::MountArgs>, Vec<
     }
 }
 
-/// Parses a command line of `mount` as a reload that keeps the other options in force. Returns what [`parse_mount`] does.
+/// Parses a command line of `mount` as a reload that keeps the other options in force. Returns what [`parse_mount`] does,
+/// and the words that were given.
 fn parse_reload(
     mut argv: Vec<OsString>,
     in_force: &OptionsInForce,
-) -> Result<(Box<mount::args::MountArgs>, Vec<OsString>), EarlyExit> {
+) -> Result<(Box<mount::args::MountArgs>, Vec<OsString>, Vec<OsString>), EarlyExit> {
     argv.insert(2, "--reload".into());
     let parsed = parse_over(argv, Some(in_force)).map_err(EarlyExit::Usage)?;
     let Command::Mount(mut args) = parsed.command else { return Err(EarlyExit::Status(2)) };
     args.keeps_options_of = in_force.supervised_daemon;
-    Ok((args, parsed.daemon_argv))
+    Ok((args, parsed.daemon_argv, parsed.given))
 }
 
 /// Runs a command. With `--json`, a failure is also printed on stdout, in the form of the control file's error replies.

@@ -12,6 +12,7 @@ mod drive_watch;
 mod first_steps;
 mod in_force;
 pub(super) mod logging;
+pub(super) mod merged;
 mod on_signal;
 pub(super) mod options;
 mod outline_file;

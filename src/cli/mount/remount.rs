@@ -8,6 +8,7 @@ use rustix::mount::{MountFlags, mount_remount};
 
 use super::args::MountArgs;
 use super::changes::describe_option_changes;
+use super::merged::Merged;
 use super::options::kept::OptionsInForce;
 use super::options::spelled::effective_options_for_display;
 use crate::cli::EarlyExit;
@@ -22,23 +23,29 @@ pub(super) fn run(
 ) -> Result<(), EarlyExit> {
     let cannot = |e: Error| e.context(format!("cannot remount {}", args.mountpoint.display()));
     let in_force = OptionsInForce::of_mount(&args.mountpoint).map_err(cannot)?;
-    let (merged, argv) = crate::cli::parse_reload(typed.to_vec(), &in_force)?;
+    let merged = Merged::parse(typed.to_vec(), &in_force)?;
     let reload = || {
         in_force.require_supervisor().map_err(cannot)?;
-        reload(&merged, &argv)
+        reload(&merged.args, &merged.argv)
     };
     let mount = &in_force.mount;
     let set_flags = || set_kernel_options(&mount.mountpoint, &args.kernel_options).map_err(cannot);
-    let [old, new] = [&in_force.argv, &argv].map(|argv| effective_options_for_display(argv, true));
+    let [old, new] = [&in_force.argv, &merged.argv].map(|argv| effective_options_for_display(argv, true));
     if !describe_option_changes(&old, &new).is_empty() {
         reload()?;
+        merged.apply_repeated_size()?;
         return Ok(set_flags()?);
     }
     set_flags()?;
     let has_new_flags =
         mountinfo::fencefs_at(&mount.mountpoint)?.is_some_and(|now| now.options != mount.options);
-    let has_nothing_to_apply = in_force.supervised_daemon.is_none() && merged.tenants.is_none();
-    if has_new_flags || has_nothing_to_apply { Ok(()) } else { reload() }
+    if has_new_flags {
+        return Ok(());
+    }
+    if in_force.supervised_daemon.is_some() || merged.args.tenants.is_some() {
+        reload()?;
+    }
+    Ok(merged.apply_repeated_size()?)
 }
 
 /// `nodev` always applies, and `nosuid` unless the options have `suid`.

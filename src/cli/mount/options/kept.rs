@@ -61,13 +61,19 @@ impl OptionsInForce {
 
     /// The long options in force, without those that the words `given` name again.
     pub(in crate::cli) fn long_options_except(&self, given: &[OsString]) -> Vec<OsString> {
-        let name =
-            |word: &'_ OsString| word.as_encoded_bytes().split(|b| *b == b'=').next().map(<[u8]>::to_vec);
         let is_kept = |word: &&OsString| {
             table::properties_of_argument(word).reach > OptionForwarding::Command
                 && !word.as_encoded_bytes().starts_with(b"--options=")
-                && !given.iter().any(|other| name(other) == name(word))
+                && !given.iter().any(|other| name_of(other) == name_of(word))
         };
         self.argv.iter().skip(3).filter(is_kept).cloned().collect()
     }
+}
+
+pub(in crate::cli) fn has_option<'a>(words: impl IntoIterator<Item = &'a OsString>, name: &str) -> bool {
+    words.into_iter().any(|word| name_of(word) == name.as_bytes())
+}
+
+fn name_of(word: &OsString) -> &[u8] {
+    word.as_encoded_bytes().split(|byte| *byte == b'=').next().unwrap_or_default()
 }
