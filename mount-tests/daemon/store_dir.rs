@@ -332,6 +332,8 @@ fn an_idle_tenant_outlasts_a_cleaner_of_empty_directories() {
         m.remount();
         m.shell(&format!("[ $(stat -c %a $R/idle) = 750 ]; {BINARY} quota $R --tenant idle | grep '1 MiB'"))
             .ok();
+        m.shell("rm -r $S/data/t/idle; timeout 60 sh -c \"until [ -d $S/data/t/idle ]; do sleep 0.2; done\"")
+            .ok();
     });
 }
 

@@ -3,6 +3,7 @@
 use super::on_a_host;
 
 /// `V` is the volume of a container, as that sees it. `put NAME` stores a value there.
+/// `forget` stops the drive without a commit of its journal. The daemon is stopped meanwhile, since its probe commits.
 const NO_DRIVE: &str = r#"
 printf '[team]\nowner = "2000:0"\nmode = "0700"\nreserve = "20MiB"\n' > tenants
 start() { $F mount $S $R --preset engines --no-max-wait --no-keep-awake --require-drive $W/disk --serve-without-drive --tenants $W/tenants --log-file $W/log "$@"; }
@@ -16,6 +17,12 @@ free_drive() { timeout 60 sh -c 'until umount disk; do sleep 0.1; done'; }
 new_drive() { rm img; truncate -s $1 img; mkfs.ext4 -q -m 0 -b 4096 img; mount -o loop img disk; }
 plug() { sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive; mount -o loop $1 disk; }
 swap_to() { plug $1; is_back; }
+forget() {
+    killed=$(cat $S/lock); kill -STOP $killed
+    python3 -c "import fcntl, os; fcntl.ioctl(os.open('disk', 0), 0x8004587D, bytes([2, 0, 0, 0]))"
+    if [ "${1:-}" = crash ]; then kill -9 $killed; else kill -CONT $killed; $F reload $R; fi
+    is_away ''; free_drive; mount -o loop img disk; $F reload $R; is_back
+}
 "#;
 
 #[track_caller]
@@ -81,17 +88,10 @@ for number in range(4100): open(f'$M/pins/{number}', 'w').close(); os.setxattr(f
     );
 }
 
-/// The ioctl stops the drive without a commit of its journal. The daemon is stopped meanwhile, since its probe commits.
 #[test]
 fn a_drive_that_forgets_its_last_changes_brings_nothing_back() {
     without_drive(
-        r#"forget() {
-               killed=$(cat $S/lock); kill -STOP $killed
-               python3 -c "import fcntl, os; fcntl.ioctl(os.open('disk', 0), 0x8004587D, bytes([2, 0, 0, 0]))"
-               if [ "${1:-}" = crash ]; then kill -9 $killed; else kill -CONT $killed; bare --reload; fi
-               is_away ''; free_drive; mount -o loop img disk; bare --reload; is_back
-           }
-           bare; mkdir -m 755 $M/{deleted,folder} $R/{kept,kept/empty,gone,open,open/inner}; $F quota $R --tenant kept 1MiB --evict never
+        r#"bare; mkdir -m 755 $M/{deleted,folder} $R/{kept,kept/empty,gone,open,open/inner}; $F quota $R --tenant kept 1MiB --evict never
            for key in $M/{unasked,unlinked,moved,replaced,deleted/key,folder/key,pinned,unpinned,retained} $R/kept/{key,first,expired}; do echo old > $key; done
            $F pin $M/{pinned,unpinned}; $F pin --for 1h $M/retained; sync $M
            rm $M/unlinked; mv $M/{moved,aside}; echo new > $M/replaced; at_rest $R; forget crash
@@ -111,6 +111,25 @@ fn a_drive_that_forgets_its_last_changes_brings_nothing_back() {
            mv $M/{retained,held}; forget; [ $(cat $M/held) = old ]
            mv $M/{folder,renamed}; forget; [ ! -e $M/folder ]
            [ "$(echo $(cat $M/{unasked,renamed/key}))" = 'old old' ]; $F status $R --check; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_drive_that_forgets_its_last_changes_undoes_no_edit_and_opens_no_value() {
+    without_drive(
+        r#"bare; echo old | tee $M/{edited,closed}; sync $M
+           echo new 1<> $M/edited; forget; [ $(cat $M/edited) = new ]
+           chmod 600 $M/closed; forget; [ $(stat -c %a $M/closed) = 600 ]; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_drive_that_forgets_its_last_changes_brings_no_attached_value_back() {
+    without_drive(
+        r#"tar -C disk -xzf $PACKAGING/../mount-tests/fixtures/mooncake-real.tar.gz
+           bare --attach-legacy $W/disk/mooncake-real/two-tenants/file_per_key_dir; sync $M
+           rm $R/tenantA/only-a; forget; [ ! -e $R/tenantA/only-a ]; [ $(cat $R/tenantB/only-b) = B-data ]
+           $F status $R --check; $F umount $R"#,
     );
 }
 

@@ -27,6 +27,11 @@ fn calls_on_a_spare_drive_agree_with_the_model() {
 }
 
 #[test]
+fn calls_before_a_drive_forgets_its_last_changes_agree_with_the_model() {
+    agrees_with_the_model("forgetful_drive");
+}
+
+#[test]
 fn a_fleets_removal_takes_a_stand_ins_values_and_leaves_its_directories() {
     let Some(cluster) = Cluster::start(1) else { return };
     let script = r#"mkdir other; $F mount disk/other other $fleet; start $fleet; becomes ready; put $M/old; crash

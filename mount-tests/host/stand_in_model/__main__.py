@@ -13,11 +13,12 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from node import Node, barrier, wait_until
+from node import Node, barrier, run, wait_until
 from tenant import Tenant
 
 CALLS = [name.removeprefix("call_") for name in vars(Tenant) if name.startswith("call_")]
 FURTHER_CALLS = 5
+ENDING_CALLS = ["overwrite", "rename", "put_large", "unlink"]
 # A call counts as waiting after the stand-in has answered this many later ones. A wrong count only shortens the outage.
 LATER_CALLS = 5
 node = Node(sys.argv[1], Path(sys.argv[2]))
@@ -86,6 +87,24 @@ def swapped_drive(tenants: list[Tenant]) -> Iterator[None]:
         tenant.note_first_drive()
 
 
+@contextlib.contextmanager
+def forgetful_drive(tenants: list[Tenant]) -> Iterator[None]:
+    """The calls go to the store, whose drive then forgets what was not synced."""
+    yield
+    # A sync in any tenant commits all earlier changes, so each call that ends a value also comes last once.
+    for call in ENDING_CALLS:
+        for tenant in tenants:
+            tenant.make_last_calls("start", "put")
+        run("sync", tenants[0].top)
+        for tenant in reversed(tenants):
+            tenant.make_last_calls(call)
+        node.lose_journal()
+        node.becomes("ready")
+        for tenant in tenants:
+            tenant.note_lost_journal()
+            tenant.check()
+
+
 def boot_before_drive(tenants: list[Tenant]) -> contextlib.AbstractContextManager[None]:
     node.stop()
     node.detach()
@@ -123,9 +142,9 @@ def faults_in(outage: str) -> list[str]:
             runs = [pool.submit(tenant.make_calls, sequence) for tenant, sequence in zip(tenants, sequences, strict=True)]
             # The stand-in must serve some call after the first of each tenant.
             wait_until(lambda: sum(len(tenant.calls) for tenant in tenants) > len(tenants))
-            wait_until(lambda: all(run.done() for run in runs) or (outage.startswith("scan") and is_at_rest(threads)))
-        for run in runs:
-            run.result()
+            wait_until(lambda: all(call.done() for call in runs) or (outage.startswith("scan") and is_at_rest(threads)))
+        for call in runs:
+            call.result()
     node.becomes("ready")
     for tenant in tenants:
         tenant.check()

@@ -1,6 +1,7 @@
 """A mount whose store can be kept from serving: by a barrier at the end of its scan, or by taking its drive away."""
 
 import contextlib
+import fcntl
 import json
 import os
 import signal
@@ -10,6 +11,9 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+
+SHUTDOWN = 0x8004587D
+WITHOUT_COMMIT = bytes([2, 0, 0, 0])
 
 
 def run(*words: object) -> None:
@@ -73,6 +77,20 @@ class Node:
         self.detach()
         os.kill(daemon, signal.SIGUSR1)
         self.becomes("disk_failed")
+
+    def lose_journal(self) -> None:
+        """The drive fails, and returns without its last changes. The daemon is stopped meanwhile, since its probe commits."""
+        daemon = self.daemon()
+        os.kill(daemon, signal.SIGSTOP)
+        disk = os.open(self.top / "disk", os.O_RDONLY)
+        fcntl.ioctl(disk, SHUTDOWN, WITHOUT_COMMIT)
+        os.close(disk)
+        self.detach()
+        os.kill(daemon, signal.SIGKILL)
+        self.becomes("disk_failed")
+        wait_until(lambda: subprocess.run(["umount", self.top / "disk"], check=False, capture_output=True).returncode == 0)
+        run("mount", "-o", "loop", self.top / "img", self.top / "disk")
+        self.attach(is_blank=False)
 
     def status(self) -> Any:
         return json.loads((self.root / ".fencefs/status").read_text())

@@ -22,7 +22,8 @@ USERS = [0, OWNER, STRANGER]
 PRIVATE = "own/model/key"
 STORED = [PRIVATE, "open/key", "open/large", "open/pinned", "open/retained"]
 LARGE = b"stored" * 4000
-KEYS = [*STORED, "open/new"]
+LAST_CHANGED = "open/new"
+KEYS = [*STORED, LAST_CHANGED]
 LINK_BYTES, RETAIN_BYTES = 7960, 15888
 NOBODY = "00000000-0000-0000-0000-000000000000"
 # The model checks only that the replies to these commands name the stand-in.
@@ -159,6 +160,18 @@ class Tenant:
         if not self.never_evicts or not self.on_drive:
             self.promises["a value is back with its drive"] = lambda: not (self.top / "open/unasked").exists()
 
+    def note_lost_journal(self) -> None:
+        """The last change of a key may be missing or cut short, but the value that it has ended is not back."""
+        self.keys[LAST_CHANGED].is_kept = False
+        if self.never_evicts and self.keys[LAST_CHANGED].contents:
+            self.keys[LAST_CHANGED].contents.add(b"")
+
+    def make_last_calls(self, *calls: str) -> None:
+        self.user = 0
+        for call in calls:
+            self.calls.append(f"{call} {LAST_CHANGED}")
+            getattr(self, f"call_{call}")(LAST_CHANGED)
+
     def make_calls(self, calls: list[str]) -> None:
         for call in calls:
             # Root makes each tenant's first drawn call, so that the kernel lets it through.
@@ -291,6 +304,13 @@ class Tenant:
         before = key.contents if was_kept else {b"", *key.contents}
         with self.changing(name, {content + b"+" for content in before}) as path, path.open("ab") as file:
             file.write(b"+")
+        self.keys[name].is_kept |= was_kept
+
+    def call_overwrite(self, name: str) -> None:
+        key = self.keys[name]
+        was_kept = key.is_kept
+        with self.changing(name, {b"#" + content[1:] for content in key.contents}) as path, path.open("r+b") as file:
+            file.write(b"#")
         self.keys[name].is_kept |= was_kept
 
     def call_create(self, name: str) -> None:

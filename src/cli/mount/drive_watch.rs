@@ -22,7 +22,7 @@ use super::outline_file::StoreSummaryMemfd;
 use crate::channels::launch::DAMAGED_STORE_CAUSE_PREFIX;
 use crate::channels::pipe::ParentPipe;
 use crate::error::Result;
-use crate::os::Timespec;
+use crate::os::{self, Timespec};
 use crate::store::{StandInCause, Store, StoreRoot};
 use crate::supervision::serving::DRIVE_RETRY_PAUSE;
 use crate::supervision::supervised;
@@ -143,7 +143,9 @@ pub(super) fn spawn_drive_recovery_watcher(
     };
     spawn(THREAD_NAME, move || {
         let mut due = Instant::now() + pause;
-        let mounted = || drive.current_mount_entry().map(|mount| (mount.id, mount.device));
+        // The kernel reuses a mount's ID at once.
+        let instance = |(major, minor)| os::superblock_instance_id(rustix::fs::makedev(major, minor));
+        let mounted = || drive.current_mount_entry().map(|it| (it.id, it.device, instance(it.device)));
         let mut last_mount = mounted();
         while !supervisor.has_ended(FAULTY_DRIVE_CHECK_INTERVAL) {
             if mounted() != last_mount {

@@ -120,7 +120,7 @@ impl FileCloser {
             return reply.error(errno(&e));
         }
         let Some(writing) = handle.writing.clone() else {
-            if handle.edits.is_some_and(|id| self.syncs_at_close(id)) {
+            if handle.edits.is_some_and(|id| self.syncs_at_close(id)) || self.may_lose_overwrite(&handle) {
                 let attributes = Arc::clone(&self.attributes);
                 return self.workers.run(move || {
                     reply.answer(attributes.sync_value(
@@ -250,6 +250,13 @@ impl FileCloser {
         self.publisher.has_fsync_durability()
             || self.records.keeps_closed_values(id)
             || self.records.is_pinned(id)
+    }
+
+    /// Whether a failing drive could bring back content that this handle has written over.
+    fn may_lose_overwrite(&self, handle: &Handle) -> bool {
+        let Some(before) = handle.mtime_before_overwrite else { return false };
+        let mtime = || handle.file.file_after_write_blocking().metadata()?.modified();
+        self.horizon.may_lose_changes_with_drive() && mtime().is_ok_and(|now| now != before)
     }
 
     /// Whether a close may take long, so that it must run on the pool. `attr` is that of the handle's file, if known.

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
 
 use fuser::FileHandle;
 use hashbrown::HashMap;
@@ -157,6 +158,8 @@ pub(crate) struct Handle {
     pub(crate) writing: Option<Arc<PendingWrite>>,
     /// The node that this handle edits in place.
     pub(crate) edits: Option<NodeId>,
+    /// The modification time at the open, if the handle can write over content that the file had then.
+    pub(crate) mtime_before_overwrite: Option<SystemTime>,
     /// The handle only writes, in place, and its quota is near. A shell would not notice an error of the close.
     pub(crate) is_short_of_room: bool,
     pub(crate) checksum_before_edit: Option<Arc<ChecksumBeforeEdit>>,

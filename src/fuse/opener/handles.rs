@@ -253,6 +253,7 @@ impl FileOpener {
                 .is_err()
         };
         let is_short_of_room = !op.flags.reads() && edits.is_some_and(may_outgrow);
+        let can_overwrite = edits.is_some() && attr.size > 0 && !op.flags.has(libc::O_APPEND);
         let checksum_before_edit = edits.and_then(|id| self.editor.checksum_before_edit(id));
         if op.flags.reads() && open.backing.is_some() {
             // A memory map can change the file unseen.
@@ -266,6 +267,7 @@ impl FileOpener {
             file,
             writing,
             edits,
+            mtime_before_overwrite: can_overwrite.then_some(attr.mtime),
             is_short_of_room,
             checksum_before_edit,
             client,

@@ -74,11 +74,9 @@ impl AttributeWriter {
     }
 
     /// [`AttributeWriter::set_attr`] for a program's chmod or chown. No power loss opens a tenant again, and no failed drive
-    /// a directory.
+    /// a directory or a value.
     pub(crate) fn set_permissions_for_client(&self, id: NodeId, set: &SetAttr) -> Result<()> {
-        let is_tenant = self.records.is_tenant_dir(id);
-        let is_inner_directory = id != crate::store::index::ROOT && self.records.is_directory(id);
-        if !(is_tenant || is_inner_directory && self.horizon.may_lose_changes_with_drive()) {
+        if !self.records.is_tenant_dir(id) && !self.may_drive_undo_permissions(id)? {
             return self.set_attr(id, set);
         }
         crate::at_once::require_blocking_allowed("a sync")?;
@@ -87,6 +85,15 @@ impl AttributeWriter {
             Some(record) => os::sync_file(&record),
             None => self.records.tenant_epoch_of(id)?.top.with(|top| os::sync_file(top)),
         }
+    }
+
+    /// A value that no sync has covered yet is left out, since rsync and tar set the mode of each new file.
+    fn may_drive_undo_permissions(&self, id: NodeId) -> Result<bool> {
+        if id == crate::store::index::ROOT || !self.horizon.may_lose_changes_with_drive() {
+            return Ok(false);
+        }
+        let is_on_disk = |record: File| self.horizon.was_created_before_last_sync(&record);
+        Ok(self.records.is_directory(id) || self.open_record_for_attributes(id)?.is_some_and(is_on_disk))
     }
 
     /// Reads a short attribute that the mount keeps on the directory of a node's tenant.

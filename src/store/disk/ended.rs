@@ -17,6 +17,9 @@ use crate::key::Digest;
 /// The size of an entry divides that of a page, so the data after a hole begins with a whole entry.
 const ENTRY_BYTES: usize = 32;
 
+/// Stands for all files of a key in the attached directory.
+pub(in crate::store) const ATTACHED_INODE: u64 = u64::MAX;
+
 #[derive(Debug)]
 pub(crate) struct EndedRecords {
     file: File,

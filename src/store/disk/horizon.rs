@@ -167,7 +167,7 @@ impl LastSyncTracker {
     }
 
     /// Whether a change that is not on the disk yet could be undone while the mount lives.
-    pub(in crate::store) fn may_lose_changes_with_drive(&self) -> bool {
+    pub(crate) fn may_lose_changes_with_drive(&self) -> bool {
         self.ended.is_some()
     }
 

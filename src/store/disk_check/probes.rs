@@ -101,8 +101,12 @@ impl DiskCheck {
         let probed = write_and_sync_probe_block(self.disk.data_dir())
             .and_then(|()| self.require_store_file_exists(layout::DATA));
         let probed = probed.inspect_err(|e| health.mark_failed(e));
-        self.errors.note_task_outcome("the store is damaged", &self.require_store_files_exist());
+        let whole = self.require_store_files_exist();
+        self.errors.note_task_outcome("the store is damaged", &whole);
         self.renew_times_of_store_files();
+        if whole.is_ok() && probed.is_ok() {
+            self.records.ensure_all_tenant_dirs();
+        }
         if needs_recovery && probed.is_ok() {
             if self.horizon.sync_to_recover_failed_disk(known) {
                 log::warn!("the store's disk works again");

@@ -11,9 +11,10 @@ use std::sync::atomic::Ordering;
 use super::Records;
 use super::lookup::LockedKey;
 use crate::error::{Error, Result};
-use crate::key::{Key, Tenant};
+use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::os::Timespec;
 use crate::store::disk::AppliedDiskChange;
+use crate::store::disk::ended::ATTACHED_INODE;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
 use crate::store::index::check::CheckedIndexLock;
@@ -121,6 +122,7 @@ impl Records {
                 files.extend(attached.tree.open_record(layout, storage_key)?.map(|(_, found)| found));
             }
         }
+        self.horizon.note_ended_record(Digest::of(tenant, key.as_bytes(), RecordKind::File), ATTACHED_INODE);
         let mut finished = Ok(());
         for found in &files {
             finished?;
@@ -176,6 +178,7 @@ impl Records {
         self.delete_rename_leftover_record(tenant_epoch, place)?;
         match self.attached_legacy_dir().filter(|_| self.is_in_legacy_directory(id)) {
             Some(attached) if attached.defer_deletion_of_evicted(&tenant_epoch.tenant, &place.key)? => {
+                self.horizon.note_ended_record(place.digest, ATTACHED_INODE);
                 Ok(AppliedDiskChange { outcome: Ok(None) })
             }
             Some(_) => {

@@ -5,6 +5,7 @@ use super::tenant_limits::TenantLimits;
 use super::top_mode::set_root_or_tenant_dir_mode;
 use crate::error::Result;
 use crate::os::Dir;
+use crate::scope::Scope;
 use crate::store::epoch::home::TenantEpoch;
 
 impl Records {
@@ -32,6 +33,17 @@ impl Records {
         limits.write(&top, &TenantLimits::default())?;
         self.disk.tenants_dir().sync()?;
         Ok(top)
+    }
+
+    /// Recreates the directories of idle tenants that a cleaner has deleted, since they have the tenants' settings.
+    pub(in crate::store) fn ensure_all_tenant_dirs(&self) {
+        for tenant in self.tenant_epochs_in(&Scope::Global) {
+            // A removal makes the directory itself, and the lease keeps out an rmdir of the tenant.
+            let Ok(_lease) = tenant.fence.enter(tenant.epoch) else { continue };
+            if let Err(e) = self.ensure_tenant_dir(&tenant) {
+                log::warn!("tenant {} may be missing at the next start: {e}", tenant.tenant);
+            }
+        }
     }
 
     /// Recreates a tenant's epoch directory, empty, after another program has deleted it. The caller has entered the

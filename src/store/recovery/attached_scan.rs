@@ -1,6 +1,6 @@
 //! Scans an attached Mooncake directory at a start, and deletes the files that the store's own records hide.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -11,6 +11,7 @@ use crate::error::{Kind, Result};
 use crate::format::legacy::Pack;
 use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
+use crate::store::disk::ended::ATTACHED_INODE;
 use crate::store::disk::owner::Owner;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::tenant_entry::Usage;
@@ -51,6 +52,8 @@ struct LegacyDirScanner<'a> {
     recovery: &'a Recovery,
     attached: &'a AttachedMooncakeDir,
     saved_rank: &'a (dyn Fn(Digest) -> SavedEvictionRank + Sync),
+    /// The records that had ended when the drive failed.
+    ended: &'a HashSet<(Digest, u64)>,
     found: Mutex<LegacyDirScanResult>,
 }
 
@@ -60,13 +63,14 @@ impl Recovery {
     pub(in crate::store) fn scan_legacy_directory(
         &self,
         saved_rank: &(dyn Fn(Digest) -> SavedEvictionRank + Sync),
+        ended: &HashSet<(Digest, u64)>,
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<LegacyDirScanResult> {
         let Some(attached) = self.records.attached_legacy_dir() else {
             return Ok(LegacyDirScanResult::default());
         };
         attached.empty_staging()?;
-        let scan = LegacyDirScanner { recovery: self, attached, saved_rank, found: Mutex::default() };
+        let scan = LegacyDirScanner { recovery: self, attached, saved_rank, ended, found: Mutex::default() };
         let step = LongStep::begin(LongStepKind::ReadingLegacy);
         let count = &mut |count| {
             step.raise_count_to(count);
@@ -230,7 +234,9 @@ impl LegacyDirScanner<'_> {
             *hidden = Usage { bytes: hidden.bytes + found.attr.blocks * 512, keys: hidden.keys + 1 };
             return Ok(());
         }
-        if self.recovery.has_value_record_on_disk(&tenant_epoch, &found.key)? {
+        let digest = Digest::of(&tenant_epoch.tenant, found.key.as_bytes(), RecordKind::File);
+        let has_ended = self.ended.contains(&(digest, ATTACHED_INODE));
+        if has_ended || self.recovery.has_value_record_on_disk(&tenant_epoch, &found.key)? {
             if let Layout::Packed(pack, place) = found.layout {
                 self.found.lock().packed.entry(pack).or_default().insert(place.key_at);
                 return Ok(());
@@ -238,7 +244,6 @@ impl LegacyDirScanner<'_> {
             self.found.lock().stale.insert((found.tenant.clone(), found.key.clone()));
             return Ok(());
         }
-        let digest = Digest::of(&tenant_epoch.tenant, found.key.as_bytes(), RecordKind::File);
         let seen = ScannedRecord {
             handle: Default::default(),
             key: &found.key,

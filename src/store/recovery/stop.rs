@@ -80,12 +80,7 @@ impl Recovery {
     /// Writes the state of a clean stop: unsaved directory times, the eviction order and the checkpoint.
     pub(in crate::store) fn save_clean_stop_state(&self) -> Result<()> {
         let live = self.records.tenant_epochs_in(&Scope::Global);
-        // A cleaner may have deleted the directory of an idle tenant, which has the tenant's settings.
-        for tenant in &live {
-            if let Err(e) = self.records.ensure_tenant_dir(tenant) {
-                log::warn!("tenant {} may be missing at the next start: {e}", tenant.tenant);
-            }
-        }
+        self.records.ensure_all_tenant_dirs();
         self.write_unsaved_directory_times()?;
         step!("checkpoint.begin");
         // Block new changes, and wait for those in progress. In a tenant that is being removed they are blocked already.
