@@ -8,11 +8,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use fencefs::config::{Coordinator, CoordinatorWords, limits};
-use fencefs::key::Tenant;
-use fencefs::ledger::{EtcdLedger, Ledger};
-use fencefs::scope::{Mode, Scope};
-use fencefs::{Error, Kind, Result};
+use fencefs::internal::{
+    Coordinator, CoordinatorWords, Error, EtcdLedger, Kind, Ledger, Mode, RequestName, Result, Scope, Tenant,
+    limits,
+};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -71,9 +70,7 @@ fn main() -> Result<()> {
         return Err(invalid("everybody has acknowledged, and something is open"));
     }
     measure("list the fleet", 5, &|_| ledger.storages().map(drop))?;
-    measure("look at a request", 5, &|_| {
-        ledger.request(&fencefs::ledger::RequestName::Generation(last)).map(drop)
-    })?;
+    measure("look at a request", 5, &|_| ledger.request(&RequestName::Generation(last)).map(drop))?;
     println!(
         "{}",
         json!({

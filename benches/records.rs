@@ -6,17 +6,11 @@
 //! `records --aged STORE COUNT` writes empty values with names of 64 digits into one directory, uses each in a shuffled
 //! order, and stops cleanly. It prints the seconds that the stop took.
 
-use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Instant;
 
-use fencefs::config::StoreSettings;
-use fencefs::format::legacy::{self, FSDIR, StorageKey};
-use fencefs::key::{Key, RecordKind, Tenant};
-use fencefs::store::{Owner, Store, StoreRoot};
-use fencefs::{Error, Kind, Result};
+use fencefs::internal::{Error, Filler, Key, Kind, MOONCAKE_DIR, Result, mooncake_file};
 
 const KEYS_A_DIRECTORY: usize = 1000;
 const THREADS: usize = 2;
@@ -29,7 +23,7 @@ fn main() -> Result<()> {
     match arguments.as_slice() {
         ["--legacy", dir, count, bytes] => {
             let (count, value) = (number(count)?, vec![b'v'; number(bytes)?]);
-            let dir = Path::new(dir).join(FSDIR);
+            let dir = Path::new(dir).join(MOONCAKE_DIR);
             (0..=u8::MAX).try_for_each(|n| {
                 let letter = |n: u8| char::from(b'a' + n % 16).to_string();
                 let made = std::fs::create_dir_all(dir.join(letter(n)).join(letter(n / 16)));
@@ -40,10 +34,9 @@ fn main() -> Result<()> {
         ["--aged", root, count] => fill_and_age(Path::new(root), number(count)?),
         [root, count, bytes] => {
             let (count, value) = (number(count)?, vec![b'v'; number(bytes)?]);
-            let root = StoreRoot::lock(Path::new(root))?;
-            let store = Store::open(root, &StoreSettings::default(), &[], &mut |_, _| {})?;
+            let store = Filler::open(Path::new(root))?;
             in_threads(count, &|n| fill(&store, n, count, &value))?;
-            store.sync_names()
+            store.sync()
         }
         _ => Err(Error::new(
             Kind::Invalid,
@@ -71,21 +64,16 @@ fn in_threads(count: usize, fill: &(dyn Fn(usize) -> Result<()> + Sync)) -> Resu
 }
 
 fn fill_and_age(root: &Path, count: usize) -> Result<()> {
-    let store = Store::open(StoreRoot::lock(root)?, &StoreSettings::default(), &[], &mut |_, _| {})?;
-    let (top, owner) = (store.tenant_node(&Tenant::default_tenant())?, Owner { mode: 0o644, uid: 0, gid: 0 });
+    let store = Filler::open(root)?;
     let name = |n: usize| format!("{n:064x}");
     in_threads(count, &|part| {
-        (part * KEYS_A_DIRECTORY..((part + 1) * KEYS_A_DIRECTORY).min(count)).try_for_each(|n| {
-            let mut staged = store.stage(top, name(n).as_bytes(), RecordKind::File, owner)?;
-            store.publish(&mut staged, false).map(drop)
-        })
+        (part * KEYS_A_DIRECTORY..((part + 1) * KEYS_A_DIRECTORY).min(count))
+            .try_for_each(|n| store.put(store.top, &name(n), &[]))
     })?;
     // A prime above any count, so that each key is visited once.
     const STRIDE: usize = 2_654_435_761;
-    (0..count)
-        .filter_map(|n| store.child(top, name(n * STRIDE % count).as_bytes()))
-        .for_each(|id| store.touch(id, None));
-    store.sync_names()?;
+    (0..count).for_each(|n| store.touch(&name(n * STRIDE % count)));
+    store.sync()?;
     let began = Instant::now();
     store.close()?;
     println!("{}", began.elapsed().as_secs_f64());
@@ -95,25 +83,15 @@ fn fill_and_age(root: &Path, count: usize) -> Result<()> {
 fn fill_legacy(dir: &Path, directory: usize, count: usize, value: &[u8]) -> Result<()> {
     for n in directory * KEYS_A_DIRECTORY..((directory + 1) * KEYS_A_DIRECTORY).min(count) {
         let key = Key::new(format!("{directory:04}/{}", key_name(n)).as_bytes())?;
-        let storage_key = StorageKey::scoped(&Tenant::default_tenant(), &key);
-        let mut record = legacy::head(&storage_key, value.len() as u64);
-        record.extend_from_slice(value);
-        let path = legacy::path(storage_key.as_bytes());
+        let (path, record) = mooncake_file(&key, value);
         let written = std::fs::write(dir.join(std::ffi::OsStr::from_bytes(&path)), record);
         written.map_err(|e| Error::os("cannot write a legacy record", e))?;
     }
     Ok(())
 }
 
-fn fill(store: &Arc<Store>, directory: usize, count: usize, value: &[u8]) -> Result<()> {
-    let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
-    let top = store.tenant_node(&Tenant::default_tenant())?;
-    let dir = store.make_dir(top, format!("{directory:04}").as_bytes(), owner)?;
-    let owner = Owner { mode: 0o644, ..owner };
-    for n in directory * KEYS_A_DIRECTORY..((directory + 1) * KEYS_A_DIRECTORY).min(count) {
-        let mut staged = store.stage(dir, key_name(n).as_bytes(), RecordKind::File, owner)?;
-        (&**staged.file()).write_all(value).map_err(|e| Error::os("cannot write a value", e))?;
-        store.publish(&mut staged, false)?;
-    }
-    Ok(())
+fn fill(store: &Filler, directory: usize, count: usize, value: &[u8]) -> Result<()> {
+    let dir = store.make_dir(&format!("{directory:04}"))?;
+    let mut numbers = directory * KEYS_A_DIRECTORY..((directory + 1) * KEYS_A_DIRECTORY).min(count);
+    numbers.try_for_each(|n| store.put(dir, &key_name(n), value))
 }

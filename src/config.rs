@@ -1,7 +1,7 @@
 //! Validated settings, the text forms of their values, and the limits of everything.
 //!
 //! Every value that a person types (sizes, percentages, durations, modes, names of choices) is parsed here. An invalid
-//! value gives a [`crate::Kind::Invalid`] error, whose message quotes the text and says what is expected.
+//! value gives a [`crate::error::Kind::Invalid`] error, whose message quotes the text and says what is expected.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,10 +15,10 @@ mod evict;
 mod tenants;
 mod text;
 
-pub use coordinator::{Again, Coordinator, CoordinatorWords, EtcdSettings, EtcdTls, EtcdUser, Secret};
+pub use coordinator::{Again, Coordinator, CoordinatorWords, EtcdSettings, EtcdTls, EtcdUser};
 pub use evict::{
-    DEFAULT_ORDER_INTERVAL, EvictOptions, MAX_EVICT_PERCENT, MAX_ORDER_INTERVAL, MAX_QUEUES, PolicyName,
-    TenantEviction, Writes, parse_order_interval,
+    DEFAULT_ORDER_INTERVAL, EvictOptions, MAX_QUEUES, PolicyName, TenantEviction, Writes,
+    parse_order_interval,
 };
 pub(crate) use tenants::{DeclaredSettings, TenantDeclaration, TenantsFile};
 pub(crate) use text::{BytesOrDiskPercent, describe_non_ascii_space, parse_disk_amount, parse_uid_or_gid};
@@ -48,7 +48,7 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Validates a quota. A limit of 0, or a high watermark below the low one, is [`crate::Kind::Invalid`]. A watermark
+    /// Validates a quota. A limit of 0, or a high watermark below the low one, is [`crate::error::Kind::Invalid`]. A watermark
     /// that is `None` gets its default, adjusted so that it does not cross the other watermark.
     pub fn new(
         size_bytes: Option<u64>,

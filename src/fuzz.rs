@@ -6,7 +6,7 @@
 use crate::cli::fuzz as cli;
 use crate::config::{self, CoordinatorWords};
 use crate::control::{command, metrics_server, reply};
-use crate::format::checkpoint::Checkpoint;
+use crate::format::checkpoint;
 use crate::format::legacy;
 use crate::format::record::Record;
 use crate::format::superblock::Superblock;
@@ -69,9 +69,11 @@ fn legacy_record(bytes: &[u8]) {
 /// Fuzzes the checkpoint's decoder. The input gets a valid checksum, so that the decoder goes beyond that check.
 fn checkpoint(bytes: &[u8]) {
     let sealed = [bytes, &xxhash_rust::xxh3::xxh3_64(bytes).to_le_bytes()].concat();
-    if let Ok(checkpoint) = Checkpoint::decode(&sealed) {
-        assert!(checkpoint.entries().all(|entry| entry.is_ok()), "it was judged as a whole");
+    let Ok(mut reader) = checkpoint::Reader::new(&*sealed) else { return };
+    while let Ok(Some(piece)) = reader.read_entry_batch(2, |_, _| Ok(())) {
+        piece.entries().for_each(drop);
     }
+    drop(reader.verify_trailing_checksum());
 }
 
 fn superblock(bytes: &[u8]) {

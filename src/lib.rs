@@ -1,50 +1,6 @@
 //! fencefs: a filesystem for KV-cache tiers over a managed store.
 //!
-//! This example puts a value into a store, gets it, and clears its tenant:
-//!
-//! ```
-//! use std::io::Write;
-//!
-//! use fencefs::config::{Coordinator, StoreSettings};
-//! use fencefs::control::removals::Removals;
-//! use fencefs::key::{RecordKind, Tenant};
-//! use fencefs::ledger::{RequestName, RequestState};
-//! use fencefs::scope::{Mode, Scope};
-//! use fencefs::store::Owner;
-//!
-//! let directory = tempfile::tempdir()?;
-//! let settings = StoreSettings::default();
-//! let removals = Removals::open(directory.path(), &settings, &Coordinator::Local, &mut |_, _| {})?;
-//! let store = removals.store();
-//! let tenant = Tenant::default_tenant();
-//! let top = store.tenant_node(&tenant)?;
-//!
-//! // A put stages the value, and nobody finds it before it is published.
-//! let uid = rustix::process::geteuid().as_raw();
-//! let gid = rustix::process::getegid().as_raw();
-//! let mut staged = store.stage(top, b"key", RecordKind::File, Owner { mode: 0o600, uid, gid })?;
-//! staged.file().as_ref().write_all(b"hello")?;
-//! assert_eq!(store.child(top, b"key"), None);
-//! store.publish(&mut staged, false)?;
-//!
-//! // A get can miss at either step, since the key may be evicted at any time.
-//! let key = store.child(top, b"key").ok_or("a miss")?;
-//! let value = store.open_value(key, None)?.ok_or("a miss")?;
-//! assert_eq!(std::io::read_to_string(value.file)?, "hello");
-//!
-//! // A removal hides the keys at once, and is complete when their files are deleted.
-//! let outcomes = removals.outcomes();
-//! removals.submit(&Scope::Tenant(tenant), Mode::Physical, None)?;
-//! assert_eq!(store.child(top, b"key"), None);
-//! let ended = RequestName::Generation(outcomes.recv()?);
-//! assert_eq!(removals.request(&ended)?.state, RequestState::Complete);
-//! removals.close()?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
-//!
-//! Only one process can have a store open, and these calls check no permissions. So use the mount instead if
-//! several processes or users share the cache, if an engine expects a directory, or if an operator needs the
-//! command `fencefs`.
+//! The crate serves only the project's own programs. Other programs use the mount, or the client library.
 //!
 //! # Layers
 //!
@@ -52,7 +8,7 @@
 //!
 //! | layer | modules | idea |
 //! |---|---|---|
-//! | 7 | `fuzz` | (tests) everything that takes bytes from outside |
+//! | 7 | `fuzz`, `internal` | (tests) everything that takes bytes from outside; what the benchmarks use |
 //! | 6 | `cli` | commands for people; the only layer that prints |
 //! | 5 | `supervision` | the supervisor and the guard, reloads and take-overs |
 //! | 4 | `fuse` | the mount: close-to-open over the store, virtual files |
@@ -71,27 +27,29 @@ mod tables;
 mod at_once;
 mod channels;
 pub mod cli;
-pub mod config;
-pub mod control;
-pub mod error;
-pub mod format;
-pub mod fuse;
+mod config;
+mod control;
+mod error;
+mod format;
+mod fuse;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
-pub mod key;
-pub mod ledger;
+#[doc(hidden)]
+pub mod internal;
+mod key;
+mod ledger;
 mod long_step;
-pub mod os;
-pub mod percent;
-pub mod printable;
+mod os;
+mod percent;
+mod printable;
 #[cfg(test)]
 mod random;
-pub mod scope;
-pub mod store;
+mod scope;
+mod store;
 mod supervision;
 mod sync;
 #[cfg(test)]
 mod tidy;
 mod workers;
 
-pub use error::{Error, Kind, Result};
+pub use os::name_service::use_built_in_services;

@@ -1,7 +1,7 @@
 //! Fail points: named steps and disk calls at which tests (feature `failpoints`) inject an error, kill the process or
 //! stall. A test's scheduler may also switch threads at a step (`sync`). In other builds the macros do nothing.
 
-/// Marks a fail point, at which tests can inject an error or a crash, in a function that returns [`crate::Result`].
+/// Marks a fail point, at which tests can inject an error or a crash, in a function that returns [`crate::error::Result`].
 ///
 /// With the feature, `return` makes the step fail with EIO, `return(enospc)`, `(edquot)` and `(erofs)` with that errno,
 /// and `return(kill)` ends the process as `kill -9` does.
@@ -51,12 +51,12 @@ pub(crate) fn at_calls(at_calls: Option<DiskCallHook>) -> Option<DiskCallHook> {
 }
 
 #[cfg(feature = "failpoints")]
-pub(crate) fn run_disk_call_hook(name: &'static str) -> crate::Result<()> {
+pub(crate) fn run_disk_call_hook(name: &'static str) -> crate::error::Result<()> {
     // The hook is taken out while it runs, so that its own disk calls do not invoke it.
     let Some(mut at_calls) = AT_CALLS.take() else { return Ok(()) };
     let errno = at_calls(name);
     AT_CALLS.set(Some(at_calls));
-    let failed = |errno| Err(crate::Error::os(name, std::io::Error::from_raw_os_error(errno)));
+    let failed = |errno| Err(crate::error::Error::os(name, std::io::Error::from_raw_os_error(errno)));
     errno.map_or(Ok(()), failed)
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn block_on_test_fifo(step: &'static str, name: &str) {
 
 /// The error that the fail point's action `return(word)` injects. The word `kill` ends the process instead.
 #[cfg(feature = "failpoints")]
-pub(crate) fn error_for_fail_point(step: &'static str, word: Option<String>) -> crate::Error {
+pub(crate) fn error_for_fail_point(step: &'static str, word: Option<String>) -> crate::error::Error {
     let errno = match word.as_deref() {
         Some("kill") => {
             let killed =
@@ -120,5 +120,5 @@ pub(crate) fn error_for_fail_point(step: &'static str, word: Option<String>) -> 
         Some("erofs") => libc::EROFS,
         _ => libc::EIO,
     };
-    crate::Error::os(format!("injected at {step}"), std::io::Error::from_raw_os_error(errno))
+    crate::error::Error::os(format!("injected at {step}"), std::io::Error::from_raw_os_error(errno))
 }

@@ -103,11 +103,7 @@ fn module_of(path: &str) -> &str {
 fn imports(line: &str) -> impl Iterator<Item = &str> {
     line.split(concat!("crate", "::")).skip(1).map(|rest| {
         let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
-        // The crate's root re-exports the types of `error`.
-        match &rest[..end] {
-            "Error" | "Kind" | "Result" => "error",
-            module => module,
-        }
+        &rest[..end]
     })
 }
 

@@ -6,8 +6,7 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-use fencefs::config::EvictOptions;
-use fencefs::store::evict;
+use fencefs::internal::{EvictOptions, new_policy};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -57,7 +56,7 @@ fn play(Run { engine, tier }: Run, requests: &[Request]) -> Result<Value> {
             json!(engine.play(requests, &mut OwnLru::new(layout, quota_blocks * layout.block_size()))?)
         }
         Tier::Policy { quota_blocks, policy, queues, lifetime, ghosts } => {
-            let policy = evict::new(policy.parse()?, EvictOptions::new(queues, lifetime, ghosts)?);
+            let policy = new_policy(policy.parse()?, EvictOptions::new(queues, lifetime, ghosts)?);
             let mut disk = Simulated::new(policy, layout, quota_blocks * layout.block_size());
             let mut counts = json!(engine.play(requests, &mut disk)?);
             counts["puts"] = disk.puts.into();

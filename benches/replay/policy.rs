@@ -4,8 +4,7 @@ use std::hash::BuildHasher;
 use std::io::Result;
 use std::time::Instant;
 
-use fencefs::store::NodeId;
-use fencefs::store::evict::{Opener, Order, Policy, Slot, Use, VictimVerdict};
+use fencefs::internal::{NodeId, Opener, Order, Policy, Slot, Use, VictimVerdict};
 use hashbrown::HashMap;
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 

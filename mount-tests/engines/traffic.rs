@@ -97,5 +97,5 @@ fn a_value_from_before_the_start_has_an_age_and_does_not_count_as_unread() {
 /// Every key has a node, so its size is most of the daemon's memory.
 #[test]
 fn the_counts_take_no_room_in_a_node() {
-    assert_eq!(size_of::<fencefs::store::index::Node>(), 88);
+    assert_eq!(fencefs::internal::NODE_BYTES, 88);
 }

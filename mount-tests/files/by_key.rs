@@ -8,9 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fencefs::format::record::{Record, XATTR};
-use fencefs::format::superblock::Superblock;
-use fencefs::key::{Digest, Epoch, Key, RecordKind, Tenant};
+use fencefs::internal::{Digest, Epoch, Key, Record, RecordKind, Superblock, Tenant, XATTR};
 use rustix::fs::{AtFlags, CWD, RenameFlags, XattrFlags, getxattr, renameat_with, setxattr, statat};
 use rustix::io::Errno;
 

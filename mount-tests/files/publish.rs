@@ -91,7 +91,7 @@ fn the_time_of_a_change_stays_as_it_was_seen_once_the_last_close_has_ended() {
         let held = settling.hold_first();
         let seen = changed(m.key("k"));
         // The clock of file times advances in steps.
-        std::thread::sleep(fencefs::config::limits::CLOCK_STEP);
+        std::thread::sleep(fencefs::internal::limits::CLOCK_STEP);
         drop(held);
         m.wait_for_rest();
         let record = m.record_of("k");

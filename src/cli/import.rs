@@ -96,7 +96,8 @@ use crate::error::{Error, Kind, Result};
 use crate::format::legacy::FSDIR;
 use crate::store::importing::copying::{ImportFinding, ImportOptions, ImportSummary};
 use crate::store::importing::ranks::ImportSourceDirs;
-use crate::store::legacy::{TenantMap, TenantRule, Tree};
+use crate::store::mooncake::tenant_map::{TenantMap, TenantRule};
+use crate::store::mooncake::tree::Tree;
 
 /// Copy the values of a Mooncake storage directory into a store that is not mounted
 #[derive(Debug, Args)]
@@ -176,7 +177,7 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), EarlyExit> {
     let opened = removals.wait_until_open(update);
     let update = &mut |phase: &str, count, total| shown.update_with_total(phase, count, total);
     let options = ImportOptions { replace: args.replace };
-    let imported = opened.and_then(|()| sources.import(removals.store().importer(), options, update));
+    let imported = opened.and_then(|()| sources.import(&removals.store().importer, options, update));
     let closed = removals.close();
     drop(shown);
     let summary = imported?;
@@ -267,7 +268,7 @@ mod tests {
     use super::*;
     use crate::key::{Key, Tenant};
     use crate::store::importing::copying::ImportIssue;
-    use crate::store::legacy::Why;
+    use crate::store::mooncake::entry::Why;
 
     #[test]
     fn what_was_not_copied_is_told_with_its_reason() {

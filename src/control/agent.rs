@@ -232,12 +232,12 @@ impl RemovalAgent {
         };
         work.prune_reopened_tenants_up_to(store.storage().epoch_baseline().generation);
         let agent = Arc::new(RemovalAgent {
-            stand_in_state: Arc::clone(store.stand_in_transfer()),
-            removing: Arc::clone(store.removal_component()),
-            records: Arc::clone(store.records()),
-            events: Arc::clone(store.events()),
-            errors: Arc::clone(store.errors()),
-            root: Arc::clone(store.root()),
+            stand_in_state: Arc::clone(&store.stand_in_state),
+            removing: Arc::clone(&store.removing),
+            records: Arc::clone(&store.records),
+            events: Arc::clone(&store.base.events),
+            errors: Arc::clone(&store.base.errors),
+            root: Arc::clone(&store.base.root),
             ledger,
             membership,
             work: Mutex::new(work),

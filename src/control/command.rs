@@ -252,20 +252,6 @@ pub(crate) fn count_newlines(text: &[u8]) -> usize {
     text.split(|b| *b == b'\n').count() - 1
 }
 
-/// Parses one line into its command.
-pub fn parse(line: &str) -> Result<Command> {
-    match parse_line(line, None)? {
-        ControlLine::Command(command) => Ok(command),
-        ControlLine::EndEvents => Err(invalid("only the control file of a mount takes the command events")),
-        ControlLine::QuotaShare(_) => {
-            Err(invalid("only the control file of a mount takes a quota in percent"))
-        }
-        ControlLine::AwaitedRemoval { .. } => {
-            Err(invalid("only the control file of a mount takes the word wait"))
-        }
-    }
-}
-
 /// Like [`parse`], but for any line that the control file takes. `own` is the tenant whose control file it is.
 pub(crate) fn parse_line(line: &str, own: Option<&Tenant>) -> Result<ControlLine> {
     check_line(line)?;
@@ -587,6 +573,13 @@ mod tests {
     use super::*;
     use crate::error::Kind;
     use crate::error::assert_refused;
+
+    fn parse(line: &str) -> Result<Command> {
+        let ControlLine::Command(command) = parse_line(line, None)? else {
+            panic!("{line} is no plain command")
+        };
+        Ok(command)
+    }
 
     fn tenant_named(name: &str) -> Tenant {
         Tenant::new(name.as_bytes()).unwrap()

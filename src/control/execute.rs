@@ -42,7 +42,7 @@ pub fn execute(
             asker.tenant(Some(tenant))?;
             let epoch = store
                 .storage()
-                .epoch_shown_to_programs(tenant, store.records().tenant_epoch(tenant)?.fence.epoch());
+                .epoch_shown_to_programs(tenant, store.records.tenant_epoch(tenant)?.fence.epoch());
             Ok(into_json_map(json!({ "tenant": tenant.as_str(), "epoch": epoch.0 })))
         }
         Command::Quota { tenant, bytes, reserve, ttl, evict } => {
@@ -51,14 +51,14 @@ pub fn execute(
         Command::Check => {
             require_store_admin(asker, "check")?;
             let faults =
-                [store.tree().check_index_consistency(), store.reporter().check_against_disk()?].concat();
+                [store.tree.check_index_consistency(), store.reporter.check_against_disk()?].concat();
             faults.iter().for_each(|fault| log::error!("check: {fault}"));
-            Ok(into_json_map(json!({ "keys": store.quotas().usage(None).1, "faults": faults })))
+            Ok(into_json_map(json!({ "keys": store.quotas.usage(None).1, "faults": faults })))
         }
         Command::Evict { to_percent } => {
             require_store_admin(asker, "evict")?;
-            let evicted = store.evictor().evict_to_percent(*to_percent);
-            let (used, keys, quota) = store.quotas().usage(None);
+            let evicted = store.evicting.evict_to_percent(*to_percent);
+            let (used, keys, quota) = store.quotas.usage(None);
             let reached = u128::from(used) * 100 <= u128::from(quota) * u128::from(*to_percent);
             let mut reply = into_json_map(json!({
                 "used_bytes": used,
@@ -142,7 +142,7 @@ pub(super) fn require_allowed_in_stand_in(
     } else {
         RequestTargetKind::Other
     };
-    match stand_in::look_up_treatment(store.disk(), RequestKind::Control(line), subject) {
+    match stand_in::look_up_treatment(&store.base.disk, RequestKind::Control(line), subject) {
         served @ (StandInTreatment::Serve | StandInTreatment::Warn) => Ok(served),
         StandInTreatment::Wait | StandInTreatment::Refuse | StandInTreatment::Fail => {
             Err(stand_in::needs_real_store_error(store))
@@ -160,12 +160,12 @@ fn dispatch_command(
         ControlLine::Command(command) => execute(removals, facts, asker, command)?,
         ControlLine::QuotaShare(percent) => {
             require_store_admin(asker, "a quota in percent")?;
-            removals.store().tenants().set_quota(BytesOrDiskPercent::Percent(*percent))?;
+            removals.store().tenants.set_quota(BytesOrDiskPercent::Percent(*percent))?;
             execute_quota(removals.store(), asker, None, None, (None, None, None))?
         }
         ControlLine::EndEvents => {
             require_store_admin(asker, "ending the event feed")?;
-            removals.store().events().publish_event(EventsFileEntry::End);
+            removals.store().base.events.publish_event(EventsFileEntry::End);
             Map::new()
         }
         ControlLine::AwaitedRemoval { scope, mode, id, limit } => {
@@ -205,8 +205,8 @@ fn execute_prefetch(
     match action {
         PrefetchAction::Start { path, bounds } => {
             let top =
-                asker.audience.own_tenant().map_or(Ok(ROOT), |tenant| store.tree().tenant_node(tenant))?;
-            let at = path.iter().try_fold(top, |dir, name| store.records().child(dir, name));
+                asker.audience.own_tenant().map_or(Ok(ROOT), |tenant| store.tree.tenant_node(tenant))?;
+            let at = path.iter().try_fold(top, |dir, name| store.records.child(dir, name));
             let at = at.ok_or_else(|| Error::new(Kind::NotFound, "there is no such key or directory"))?;
             prefetcher.start(store, at, *bounds)?;
         }
@@ -304,7 +304,7 @@ fn execute_quota(
     }
     match tenant {
         Some(tenant) if changes => {
-            store.tenants().change_tenant_limits(tenant, |limits| {
+            store.tenants.change_tenant_limits(tenant, |limits| {
                 limits.quota_bytes = bytes.map_or(limits.quota_bytes, QuotaValue::bytes);
                 limits.reserve_bytes = reserve.map_or(limits.reserve_bytes, QuotaValue::bytes);
                 limits.ttl_seconds = ttl.map_or(limits.ttl_seconds, TtlValue::seconds);
@@ -329,19 +329,19 @@ fn execute_quota(
                                 MOUNTPOINT 0 (evict to=0 in the control file)";
                 return Err(invalid(sentence));
             }
-            Some(QuotaValue::Bytes(n)) => store.tenants().set_quota_bytes(n)?,
+            Some(QuotaValue::Bytes(n)) => store.tenants.set_quota_bytes(n)?,
             Some(QuotaValue::None) => {
                 return Err(invalid("the store always has a quota; give bytes=SIZE"));
             }
             None => {}
         },
     }
-    let (mut used, mut keys, bound) = store.quotas().usage(tenant);
+    let (mut used, mut keys, bound) = store.quotas.usage(tenant);
     if tenant.is_none() && !asker.audience.is_store() {
-        let visible = store.reporter().status_for(&asker.audience)?;
+        let visible = store.reporter.status_for(&asker.audience)?;
         (used, keys) = (visible.used_bytes, visible.keys);
     }
-    let limits = tenant.map(|tenant| store.tree().tenant_limits(tenant)).transpose()?;
+    let limits = tenant.map(|tenant| store.tree.tenant_limits(tenant)).transpose()?;
     let mut reply = into_json_map(json!({
         "tenant": tenant.map(Tenant::as_str),
         "quota_bytes": limits.map_or(Some(bound), |limits| limits.quota_bytes),
@@ -352,8 +352,7 @@ fn execute_quota(
         "keys": keys,
     }));
     if let Some((tenant, now)) = tenant.zip(limits)
-        && let Some(declared) =
-            store.tenants().declared_limits(tenant, now).filter(|declared| *declared != now)
+        && let Some(declared) = store.tenants.declared_limits(tenant, now).filter(|declared| *declared != now)
     {
         let mut differing = into_json_map(json!({
             "quota_bytes": declared.quota_bytes,
@@ -365,7 +364,7 @@ fn execute_quota(
         reply.insert("declared".into(), differing.into());
     }
     if tenant.is_none() {
-        let (setting, disk_bytes) = store.quotas().quota_setting();
+        let (setting, disk_bytes) = store.quotas.quota_setting();
         let percent = if let BytesOrDiskPercent::Percent(percent) = setting { Some(percent) } else { None };
         reply.extend(into_json_map(json!({ "quota_percent": percent, "disk_bytes": disk_bytes })));
     }
@@ -389,7 +388,7 @@ mod tests {
         let ask = |asker: &Requester| execute(&removals, facts, asker, &Command::Check);
         let root = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, audience: Audience::Store };
         assert_eq!(Value::Object(ask(&root).unwrap()), json!({ "keys": 0, "faults": [] }));
-        removals.store().tree().corrupt_key_count_for_test(Tenant::default_tenant());
+        removals.store().tree.corrupt_key_count_for_test(Tenant::default_tenant());
         let said = Value::Object(ask(&root).unwrap()).to_string();
         assert!(
             said.contains("tenant default has 0 keys with 0 bytes, but the accounting says 1 keys with"),
@@ -414,12 +413,12 @@ mod tests {
         let removals = Removals::open(&root, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
         let facts = MountFacts { passthrough: false, unlinked_bytes: 0, tells_clients_apart: true };
         for (name, uid) in [(b"ta", 1502), (b"tb", 1503)] {
-            removals.store().make_tenant(name, 0o700, uid, uid).unwrap();
+            removals.store().tenants.make_tenant(name, 0o700, uid, uid).unwrap();
         }
         let [ta, tb] = [b"ta", b"tb"].map(|name| Tenant::new(name).unwrap());
         let ask = |uid, own: Option<&Tenant>, scope: Scope, id: &str| {
             let who = Credentials::plain(uid, uid);
-            let asker = Requester::new(removals.store().tree(), who, own.cloned());
+            let asker = Requester::new(&removals.store().tree, who, own.cloned());
             let command = Command::RemoveAll { scope, mode: Mode::Physical, id: Some(id.to_owned()) };
             execute(&removals, facts, &asker, &command)
         };

@@ -31,10 +31,9 @@ pub(crate) fn undeleted_files_reply_fields(
     let mut stores = match &removals.fleet {
         _ if request.acked.is_empty() => BTreeMap::new(),
         Some(fleet) => fleet.undeleted_files_by_store()?,
-        None => BTreeMap::from([(
-            store.storage().identity(),
-            store.removal_component().count_files_no_removal_deletes()?,
-        )]),
+        None => {
+            BTreeMap::from([(store.storage().identity(), store.removing.count_files_no_removal_deletes()?)])
+        }
     };
     stores.retain(|storage, _| request.acked.contains(storage));
     let scope = viewer.cloned().map_or_else(|| request.scope.clone(), Scope::Tenant);

@@ -100,11 +100,6 @@ impl Listener {
         })
     }
 
-    /// The bound address. If port 0 was requested, this has the port that the kernel chose.
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
     /// Starts the server's thread.
     pub(crate) fn serve(
         self,
@@ -340,7 +335,7 @@ mod tests {
             Some("fencefs_keys 7\n".to_owned())
         };
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let address = listener.address();
+        let address = listener.address;
         let scrapes = listener.serve(page).unwrap();
         let mut slow = TcpStream::connect(address).unwrap();
         slow.write_all(b"GET /metrics HTTP/1.1\r\nauthorization: Bearer slow\r\n\r\n").unwrap();
@@ -362,6 +357,6 @@ mod tests {
             "{taken}"
         );
         drop(scrapes);
-        assert_eq!(Listener::bind(address).unwrap().address(), address);
+        assert_eq!(Listener::bind(address).unwrap().address, address);
     }
 }

@@ -104,7 +104,7 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
     if asker.is_administrator() {
         return Ok(());
     }
-    let directory = store.tree().attr(store.tree().tenant_node(tenant)?)?;
+    let directory = store.tree.attr(store.tree.tenant_node(tenant)?)?;
     let attr = directory.ok_or_else(|| unknown_tenant_error(tenant))?.attr;
     let guard = Guard { mode: attr.mode, uid: attr.uid, gid: attr.gid, acl: None };
     if asker.who.may(access::WRITE | access::SEARCH, guard) && asker.who.may_take(guard, attr.uid) {

@@ -86,7 +86,7 @@ impl Prefetcher {
         let (stop, stopped) = channel();
         let now = Instant::now();
         let mut reader = PacedReader {
-            reader: Arc::clone(store.reader()),
+            reader: Arc::clone(&store.reader),
             progress: Arc::clone(&self.progress),
             bounds,
             stopped,
@@ -95,7 +95,7 @@ impl Prefetcher {
             buffer: vec![0; MAX_BYTES_PER_READ as usize],
         };
         *self.tenant.lock() = store
-            .records()
+            .records
             .tenant_epoch_of(at)
             .ok()
             .filter(|_| at != ROOT)

@@ -22,7 +22,7 @@ use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{
     Census, EtcdLedger, Ledger, LocalLedger, Membership, Pending, Request, RequestName, RequestState,
-    StorageStatus, Submitted, Trouble,
+    Submitted, Trouble,
 };
 use crate::os::kernel;
 use crate::scope::{Audience, Generation, Mode, Scope};
@@ -79,11 +79,11 @@ impl Removals {
     ) -> Result<Arc<Removals>> {
         let root = StoreRoot::lock(root)?;
         let prepare = |store: &Arc<Store>, _: &dyn Fn()| {
-            store.stand_in_transfer().take_over_from_stand_in_store(None, &StoreDirectoryOutline::default())
+            store.stand_in_state.take_over_from_stand_in_store(None, &StoreDirectoryOutline::default())
         };
         let removals =
             Removals::open_without_store_background_thread(root, settings, coordinator, progress, prepare)?;
-        removals.store.periodic_task_runner().start_keeper()?;
+        removals.store.keeper.start_keeper()?;
         Ok(removals)
     }
 
@@ -145,7 +145,7 @@ impl Removals {
         };
         if let Err(e) = prepare(&store, &catch_up) {
             ledger.leave(store.storage().identity());
-            return store.lifecycle().close().and(Err(e));
+            return store.lifecycle.close().and(Err(e));
         }
         let agent = RemovalAgent::start(&store, Arc::clone(&ledger), membership, standing.acked)?;
         Ok(Arc::new(Removals {
@@ -168,7 +168,7 @@ impl Removals {
         self.agent.stop();
         self.agent.publish_tenants_to_fleet(true);
         self.ledger.leave(self.store.storage().identity());
-        self.store.lifecycle().close()
+        self.store.lifecycle.close()
     }
 
     /// Drops, in the background, the ledger's rows of tenants that were deleted under earlier daemons.
@@ -199,11 +199,6 @@ impl Removals {
     /// Whether other hosts share the ledger, as in a fleet.
     pub fn is_shared(&self) -> bool {
         self.ledger.poll_every().is_some()
-    }
-
-    /// The stores that are registered in the fleet. The list is empty for a local ledger.
-    pub fn storages(&self) -> Result<Vec<StorageStatus>> {
-        self.ledger.storages()
     }
 
     /// Logs how to retire the absent stores that this store has replaced on its host.
@@ -277,7 +272,7 @@ impl Removals {
     /// Refuses a removal of a tenant that exists on no host of the fleet, or of a scope that this host cannot clear.
     fn check_new_request(&self, scope: &Scope, mode: Mode) -> Result<()> {
         if let Some(tenant) = scope.tenant()
-            && let Err(unknown) = self.store.records().tenant_epoch(tenant)
+            && let Err(unknown) = self.store.records.tenant_epoch(tenant)
         {
             return match &self.fleet {
                 Some(fleet)
@@ -288,11 +283,7 @@ impl Removals {
                 _ => Err(unknown),
             };
         }
-        if mode == Mode::Physical {
-            self.store.removal_component().prove_scope_ownership(scope)
-        } else {
-            Ok(())
-        }
+        if mode == Mode::Physical { self.store.removing.prove_scope_ownership(scope) } else { Ok(()) }
     }
 
     /// Returns a request, with its current state on this host.
@@ -330,11 +321,10 @@ impl Removals {
     /// Returns JSON fields with this store's progress on a removal: `deleted_records`, and for a removal of all tenants
     /// `left_alone`, the number of entries in an attached Mooncake directory that are not records and so are not deleted.
     pub fn done_here(&self, request: &Request) -> Map<String, Value> {
-        let deleted =
-            self.store().removal_component().deleted_record_count(&request.scope, request.generation);
+        let deleted = self.store().removing.deleted_record_count(&request.scope, request.generation);
         let mut done = Map::from_iter([("deleted_records".to_owned(), Value::from(deleted))]);
         if let Some(left) =
-            self.store().recovery().rejected_legacy_entry_count().filter(|_| request.scope == Scope::Global)
+            self.store().recovery.rejected_legacy_entry_count().filter(|_| request.scope == Scope::Global)
         {
             done.insert("left_alone".into(), left.into());
         }
@@ -363,7 +353,7 @@ impl Removals {
         let outcomes = self.outcomes();
         loop {
             // Ask the store first: a failure in the ledger may be that of an attempt before this start.
-            let state = self.store.reporter().status().state;
+            let state = self.store.reporter.status().state;
             if state == "ready" {
                 return Ok(());
             }
@@ -379,7 +369,7 @@ impl Removals {
                     ),
                 ));
             }
-            progress("removed records", self.store.counters.removed_records.load(Ordering::Relaxed));
+            progress("removed records", self.store.base.counters.removed_records.load(Ordering::Relaxed));
             if let Err(mpsc::RecvTimeoutError::Disconnected) = outcomes.recv_timeout(limits::STAGED_POLL) {
                 return Err(Error::new(Kind::Busy, "the store is being closed"));
             }
@@ -401,7 +391,7 @@ impl Removals {
     pub fn poll(&self, storage: Uuid) -> Result<Vec<Pending>> {
         let mut pending = self.ledger.poll(storage)?;
         if storage == self.store.storage().identity() {
-            for (scope, closed) in self.store.removal_component().closed_scopes() {
+            for (scope, closed) in self.store.removing.closed_scopes() {
                 if !pending.iter().any(|p| p.scope == scope) {
                     let mode = self.removal_mode(&scope, closed.generation)?;
                     pending.push(Pending { scope, generation: closed.generation, mode });
@@ -512,9 +502,9 @@ fn close_scopes_of_pending_removals(store: &Store, ledger: &dyn Ledger) -> Resul
     store.storage().require_no_loss(ledger, &standing)?;
     store
         .storage()
-        .adopt_requests_and_lowest_epochs(ledger, &mut standing, || Ok(store.records().tenant_names()))?;
+        .adopt_requests_and_lowest_epochs(ledger, &mut standing, || Ok(store.records.tenant_names()))?;
     for removal in &standing.pending {
-        store.removal_component().accept_removal(removal);
+        store.removing.accept_removal(removal);
     }
     Ok(())
 }
@@ -597,7 +587,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let removals = open(&dir.path().join("store"), &Coordinator::Local);
         let submit = |name: &[u8]| {
-            removals.store().make_tenant(name, 0o700, 0, 0).unwrap();
+            removals.store().tenants.make_tenant(name, 0o700, 0, 0).unwrap();
             let scope = Scope::Tenant(Tenant::new(name).unwrap());
             removals.submit(&scope, Mode::Physical, None).unwrap().request.generation
         };
@@ -608,7 +598,7 @@ mod tests {
         let [is_hiding, is_released] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
         let hiding = Arc::clone(&is_hiding);
         let released = Arc::clone(&is_released);
-        removals.store().on_accepted(Arc::new(move || {
+        removals.store().removing.set_removal_accepted_callback(Arc::new(move || {
             hiding.swap(true, Ordering::SeqCst) || wait_until(|| released.load(Ordering::SeqCst))
         }));
         std::thread::scope(|threads| {
@@ -633,7 +623,7 @@ mod tests {
         let outcomes = removals.outcomes();
         let made = removals.submit(&scope, Mode::Physical, None).unwrap().request;
         assert_eq!(outcomes.recv_timeout(Duration::from_secs(60)), Ok(made.generation));
-        assert!(wait_until(|| removals.store().closed_scopes().is_empty()));
+        assert!(wait_until(|| removals.store().removing.closed_scopes().is_empty()));
         assert_eq!(removals.pending_count(&Audience::Store), 1);
         // This store cannot acknowledge on behalf of the other store.
         let e = removals.ack(other, &scope, made.generation).unwrap_err();
@@ -703,7 +693,7 @@ mod tests {
         let settings = EtcdSettings { endpoints: vec![endpoint], ..direct };
         let removals = open(&dir.path().join("store"), &Coordinator::Etcd(settings));
         assert!(silent.load(Ordering::SeqCst));
-        assert_eq!(removals.store().status().state, "ready");
+        assert_eq!(removals.store().reporter.status().state, "ready");
         let nowhere = Scope::Tenant(Tenant::new(b"not-here").unwrap());
         let e = removals.submit(&nowhere, Mode::Physical, Some("perhaps-made-elsewhere")).unwrap_err();
         assert_eq!(e.kind(), Kind::Unreachable, "{e}");
@@ -723,7 +713,7 @@ mod tests {
         let e = removals.submit(&scope, Mode::Physical, Some("x")).unwrap_err();
         assert_eq!(e.kind(), Kind::Unreachable, "{e}");
         assert!(e.to_string().contains(&server.endpoint()), "{e}");
-        assert_eq!(removals.store().status().state, "ready");
+        assert_eq!(removals.store().reporter.status().state, "ready");
         server.start_again();
         let made = removals.submit(&scope, Mode::Physical, Some("x")).unwrap().request;
         assert_eq!(made.generation, Generation(1));

@@ -85,9 +85,9 @@ pub struct MountFacts {
 /// [`crate::error::Kind::UnknownTenant`] if the tenant no longer exists.
 pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Result<Map<String, Value>> {
     let store = removals.store();
-    let of_store = store.reporter().status_for(audience)?;
-    let counts = store.reporter().tenant_counts(&of_store);
-    let disk = store.disk_check().disk_status();
+    let of_store = store.reporter.status_for(audience)?;
+    let counts = store.reporter.tenant_counts(&of_store);
+    let disk = store.disk_check.disk_status();
     let steps = long_step::recently_advanced_steps();
     let (directories, directory_bytes) = directory_count_and_bytes(&counts);
     let names = of_store.tenants.iter().map(|tenant| tenant.name.as_str());
@@ -98,7 +98,7 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
     // The lock must not be held while the rest is gathered.
     let serving = removals.serving.lock().clone();
     let status = Status {
-        served: Some(store.reporter().hit_ratio_report(&of_store, &counts, !audience.is_store())),
+        served: Some(store.reporter.hit_ratio_report(&of_store, &counts, !audience.is_store())),
         name: "fencefs".to_owned(),
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         debug_build: cfg!(debug_assertions),
@@ -122,10 +122,10 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
             .zip(&counts)
             .map(|(it, counts)| tenant_entry(store, it, counts))
             .collect(),
-        counts_since_ms: Some(store.counters.since_ms.load(Ordering::Relaxed)),
+        counts_since_ms: Some(store.base.counters.since_ms.load(Ordering::Relaxed)),
         hits: Some(of_store.hits),
         misses: of_store.misses,
-        sizing: Some(store.hits().hit_ratio_estimates(audience)),
+        sizing: Some(store.hits.hit_ratio_estimates(audience)),
         evict: Some(of_store.evict.to_owned()),
         evicted_keys: Some(of_store.evicted_keys),
         evictions: of_store.evictions.into_iter().map(|(reason, n)| (reason.to_owned(), n)).collect(),
@@ -134,9 +134,9 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
         disk_error_ms: disk.failure.as_ref().map(|failure| failure.since_ms),
         disk_error: disk.failure.map(|failure| failure.cause),
         disk_failures: disk.failures,
-        missing_drive: store.disk().missing_drive().map(|drive| drive.path.clone()),
+        missing_drive: store.base.disk.missing_drive().map(|drive| drive.path.clone()),
         stand_in: stand_in_reason(store, audience.is_store()),
-        stand_in_cause: store.disk().stand_in_cause().map(|cause| cause.name().to_owned()),
+        stand_in_cause: store.base.disk.stand_in_cause().map(|cause| cause.name().to_owned()),
         lost_values: disk.lost_values,
         quarantined: Some(of_store.quarantined),
         options: Some(visible_options_in_force(removals, audience.own_tenant().is_some())),
@@ -170,11 +170,12 @@ fn generation_shown_to(removals: &Removals, audience: &Audience, applied: u64) -
 
 /// Why a temporary stand-in serves in place of the real store, if one does. A tenant is not told others' key counts.
 pub(super) fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<String> {
-    let Some(opening) = store.disk().path_of_store_being_opened() else {
+    let Some(opening) = store.base.disk.path_of_store_being_opened() else {
         return store
-            .disk()
+            .base
+            .disk
             .missing_drive()
-            .and(store.disk_check().disk_status().failure)
+            .and(store.disk_check.disk_status().failure)
             .map(|failure| failure.cause);
     };
     let progress = lock_file::open_or_close_progress(opening).filter(|_| shows_counts);
@@ -203,7 +204,7 @@ fn tenant_entry(store: &Store, tenant: &TenantStatus, counts: &TenantCounts) -> 
         ttl_seconds: tenant.ttl_seconds,
         evict: tenant.evict.to_owned(),
         writes: if counts.is_plain { Writes::Plain } else { Writes::Atomic }.as_str().to_owned(),
-        misfit: store.reporter().unapplied_limits_reason(tenant),
+        misfit: store.reporter.unapplied_limits_reason(tenant),
         hits: counts.hits,
         misses: counts.misses,
         read_bytes: Some(counts.traffic.read_bytes),
@@ -419,10 +420,10 @@ pub fn metrics(
     audience: &Audience,
     totals: &Audience,
 ) -> Result<String> {
-    let mut status = removals.store().reporter().status_for(totals)?;
-    let counts = removals.store().reporter().tenant_counts(&status);
+    let mut status = removals.store().reporter.status_for(totals)?;
+    let counts = removals.store().reporter.tenant_counts(&status);
     let (directories, directory_bytes) = directory_count_and_bytes(&counts);
-    let puts = removals.store().reporter().hit_ratio_report(&status, &counts, !totals.is_store()).whole.puts;
+    let puts = removals.store().reporter.hit_ratio_report(&status, &counts, !totals.is_store()).whole.puts;
     status.tenants.retain(|it| Tenant::new(it.name.as_bytes()).is_ok_and(|name| audience.includes(&name)));
     let mut m = Metrics::default();
     m.gauge("fencefs_quota_bytes", "Quota of the store.", status.quota_bytes);
@@ -450,7 +451,7 @@ pub fn metrics(
         status.misses,
     );
     let publications = match totals.is_store() {
-        true => removals.store().counters.publications.load(Ordering::Relaxed),
+        true => removals.store().base.counters.publications.load(Ordering::Relaxed),
         false => counts.iter().map(|counts| counts.publications).sum(),
     };
     m.counter("fencefs_publications_total", "Values published.", publications);
@@ -507,7 +508,7 @@ pub fn metrics(
 
 /// Adds the metrics that are not counted by tenant, and so would tell of other tenants.
 fn add_metrics_of_whole_store(m: &mut Metrics, removals: &Removals) {
-    let counters = &removals.store().counters;
+    let counters = &removals.store().base.counters;
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     m.counter("fencefs_abandoned_total", "Staged values that were discarded.", load(&counters.abandoned));
     let help = "Allocated bytes of published values.";
@@ -521,7 +522,7 @@ fn add_metrics_of_whole_store(m: &mut Metrics, removals: &Removals) {
     m.counter("fencefs_removed_records_total", help, load(&counters.removed_records));
     m.counter("fencefs_removal_failures_total", "Failed removal attempts.", load(&counters.removal_failures));
     let help = "Bytes promised to open files of tenants that never evict, not yet counted as used.";
-    m.gauge("fencefs_granted_bytes", help, removals.store().reporter().bytes_promised_to_open_files());
+    m.gauge("fencefs_granted_bytes", help, removals.store().reporter.bytes_promised_to_open_files());
     m.counter("fencefs_renames_total", "Renames.", load(&counters.renames));
     if let Ok(counts) = removals.counts() {
         let mut family = m.gauges("fencefs_removal_requests", "Removal requests that are kept, by state.");

@@ -8,9 +8,9 @@ use crate::store::sizing::HitRatioEstimatesByQuota;
 /// Adds the estimated hit ratios at other quotas to the metrics: for each tenant of `audience`, and as a whole for the
 /// audience's own tenant, or else for `totals`.
 pub(super) fn add_sizing_metrics(m: &mut Metrics, store: &Store, audience: &Audience, totals: &Audience) {
-    let mut report = store.hits().hit_ratio_estimates(audience);
+    let mut report = store.hits.hit_ratio_estimates(audience);
     if audience != totals && audience.own_tenant().is_none() {
-        report.whole = store.hits().hit_ratio_estimates(totals).whole;
+        report.whole = store.hits.hit_ratio_estimates(totals).whole;
     }
     let help = "Whether there was enough traffic to estimate hit ratios at other quotas.";
     m.gauge("fencefs_sizing_ready", help, report.whole.hit_ratio.is_some());

@@ -5,7 +5,7 @@ use crate::store::Store;
 use crate::store::status::{STATE_DISK_FAILED, StoreStatus, TenantCounts, TenantStatus};
 
 pub(super) fn add_tenant_metrics(m: &mut Metrics, store: &Store, status: &StoreStatus) {
-    let counts = store.reporter().tenant_counts(status);
+    let counts = store.reporter.tenant_counts(status);
     let of_status = |family: Family<'_>, value: fn(&TenantStatus) -> u64| {
         add_sample_per_tenant(family, status, status.tenants.iter().map(value));
     };

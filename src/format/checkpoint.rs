@@ -12,7 +12,7 @@ use std::io::Read;
 use std::ops::Range;
 
 use uuid::Uuid;
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use xxhash_rust::xxh3::Xxh3;
 
 use crate::error::{Error, Kind, Result};
 use crate::key::{Epoch, RecordKind, Tenant};
@@ -105,36 +105,6 @@ pub struct CheckpointEntry<'a> {
     pub directory: Option<DirectoryPart>,
 }
 
-/// Encodes a checkpoint in memory.
-#[derive(Debug)]
-pub struct Writer {
-    bytes: Vec<u8>,
-    entries: u64,
-    entries_at: usize,
-}
-
-impl Writer {
-    /// Begins a checkpoint. `data` is the data directory's file handle, without which the entries' handles are invalid.
-    pub fn new(head: &Head, data: &[u8], tenants: &[TenantPart]) -> Writer {
-        let entries_at = encode_head(head, data, &[], 0).len() - size_of::<u64>();
-        Writer { bytes: encode_head(head, data, tenants, 0), entries: 0, entries_at }
-    }
-
-    /// Appends an entry.
-    pub fn entry(&mut self, entry: &CheckpointEntry<'_>) {
-        encode_entry(&mut self.bytes, entry, false);
-        self.entries += 1;
-    }
-
-    /// Appends the checksum, and returns the bytes of the file.
-    pub fn seal(mut self) -> Vec<u8> {
-        self.bytes[self.entries_at..self.entries_at + 8].copy_from_slice(&self.entries.to_le_bytes());
-        let sum = xxh3_64(&self.bytes);
-        self.bytes.extend_from_slice(&sum.to_le_bytes());
-        self.bytes
-    }
-}
-
 /// Encodes the checkpoint's head and its tenants, which precede the entries. `data` is the data directory's file handle.
 pub(crate) fn encode_head(head: &Head, data: &[u8], tenants: &[TenantPart], entries: u64) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
@@ -211,21 +181,6 @@ fn encode_file_handle(out: &mut Vec<u8>, handle: &[u8]) {
 fn decode_file_handle<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
     let [length] = take_array(rest)?;
     take(rest, length.into())
-}
-
-/// A checkpoint in memory whose checksum and entries have been validated.
-#[derive(Debug)]
-pub struct Checkpoint<'a> {
-    /// The store and the state that the checkpoint belongs to.
-    pub head: Head,
-    /// The file handle of the store's data directory when the checkpoint was written.
-    pub data: &'a [u8],
-    /// The tenants.
-    pub tenants: Vec<TenantPart>,
-    /// How many entries there are.
-    pub entries: u64,
-    handles: bool,
-    rest: &'a [u8],
 }
 
 fn corrupt_error(what: &'static str) -> Error {
@@ -486,35 +441,10 @@ impl EncodedEntryBatch {
     }
 }
 
-impl<'a> Checkpoint<'a> {
-    /// Decodes and validates a whole file. Anything that [`Writer::seal`] could not have made is [`Kind::Corrupt`].
-    pub fn decode(bytes: &'a [u8]) -> Result<Checkpoint<'a>> {
-        let body = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| corrupt_error("it is truncated"))?;
-        let (body, mut sum) = bytes.split_at(body);
-        if decode_u64(&mut sum)? != xxh3_64(body) {
-            return Err(corrupt_error("its checksum is wrong"));
-        }
-        let mut rest = body;
-        let (CheckpointPreface { head, entries, handles, .. }, data, tenants) = decode_preface(&mut rest)?;
-        let tenants: Vec<_> = (0..tenants).map(|_| decode_tenant(&mut rest)).collect::<Result<_>>()?;
-        let found = Checkpoint { head, data, tenants, entries, handles, rest };
-        let mut directories = EntryDecoderState::new(&found.tenants, handles);
-        for _ in 0..entries {
-            decode_entry(&mut rest, &mut directories)?;
-        }
-        if rest.is_empty() { Ok(found) } else { Err(corrupt_error("it has bytes left over")) }
-    }
-
-    /// The entries, in their order.
-    pub fn entries(&self) -> impl Iterator<Item = Result<CheckpointEntry<'a>>> + use<'a> {
-        let mut rest = self.rest;
-        let mut directories = EntryDecoderState::new(&self.tenants, self.handles);
-        (0..self.entries).map(move |_| decode_entry(&mut rest, &mut directories))
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use xxhash_rust::xxh3::xxh3_64;
+
     use super::*;
     use crate::error::assert_refused;
 
@@ -559,28 +489,57 @@ mod tests {
     }
 
     fn sealed(head: &Head, tenants: &[TenantPart], entries: &[CheckpointEntry<'_>]) -> Vec<u8> {
-        let mut writer = Writer::new(head, &[1, 9], tenants);
-        entries.iter().for_each(|e| writer.entry(e));
-        writer.seal()
+        encode_whole(head, &[1, 9], tenants, entries)
     }
 
-    /// The number of entries, if [`Reader`] accepts the file. They must be those that [`Checkpoint::decode`] finds.
-    fn read_in_pieces(bytes: &[u8]) -> Result<usize> {
+    pub(crate) fn encode_whole(
+        head: &Head,
+        data: &[u8],
+        tenants: &[TenantPart],
+        entries: &[CheckpointEntry<'_>],
+    ) -> Vec<u8> {
+        let mut bytes = encode_head(head, data, tenants, entries.len() as u64);
+        entries.iter().for_each(|entry| encode_entry(&mut bytes, entry, false));
+        resealed(bytes)
+    }
+
+    fn resealed(mut body: Vec<u8>) -> Vec<u8> {
+        body.extend(xxh3_64(&body).to_le_bytes());
+        body
+    }
+
+    pub(crate) struct Whole {
+        pub(crate) head: Head,
+        pub(crate) data: Vec<u8>,
+        pub(crate) tenants: Vec<TenantPart>,
+        pieces: Vec<EncodedEntryBatch>,
+    }
+
+    impl Whole {
+        pub(crate) fn entries(&self) -> Result<Vec<CheckpointEntry<'_>>> {
+            self.pieces
+                .iter()
+                .flat_map(EncodedEntryBatch::entries)
+                .map(|it| it.map(|(entry, _)| entry))
+                .collect()
+        }
+    }
+
+    pub(crate) fn read_whole(bytes: &[u8]) -> Result<Whole> {
         let mut reader = Reader::new(bytes)?;
-        let mut pieces = Vec::new();
+        let CheckpointPreface { head, data, tenants, .. } = &reader.preface;
+        let mut whole =
+            Whole { head: head.clone(), data: data.clone(), tenants: tenants.clone(), pieces: Vec::new() };
         while let Some(piece) = reader.read_entry_batch(2, |_, _| Ok(()))? {
-            pieces.push(piece);
+            whole.pieces.push(piece);
         }
         reader.verify_trailing_checksum()?;
-        let entries = pieces.iter().flat_map(EncodedEntryBatch::entries).collect::<Result<Vec<_>>>()?;
-        assert!(
-            Checkpoint::decode(bytes)
-                .unwrap()
-                .entries()
-                .flatten()
-                .eq(entries.iter().map(|(entry, _)| *entry))
-        );
-        Ok(entries.len())
+        Ok(whole)
+    }
+
+    /// The number of entries, if the file is accepted.
+    fn read_in_pieces(bytes: &[u8]) -> Result<usize> {
+        Ok(read_whole(bytes)?.entries()?.len())
     }
 
     #[test]
@@ -599,9 +558,9 @@ mod tests {
     fn round_trip() {
         let (head, tenants, entries) = sample();
         let bytes = sealed(&head, &tenants, &entries);
-        let read = Checkpoint::decode(&bytes).unwrap();
-        let found: Vec<_> = read.entries().map(|e| e.unwrap()).collect();
-        assert_eq!((read.head, read.data, read.tenants, found), (head, &[1, 9][..], tenants, entries));
+        let read = read_whole(&bytes).unwrap();
+        let found = read.entries().unwrap();
+        assert_eq!((&read.head, &*read.data, &read.tenants, found), (&head, &[1, 9][..], &tenants, entries));
     }
 
     #[test]
@@ -613,8 +572,8 @@ mod tests {
             (WITH_UNVERIFIED, false),
         ];
         for (bytes, has_handles) in written {
-            let read = Checkpoint::decode(bytes).unwrap();
-            let found: Vec<_> = read.entries().map(|entry| entry.unwrap()).collect();
+            let read = read_whole(bytes).unwrap();
+            let found = read.entries().unwrap();
             let mut names: Vec<_> = found.iter().map(|entry| (entry.name, entry.kind)).collect();
             names.sort_unstable_by_key(|(name, _)| *name);
             let made = [
@@ -650,8 +609,8 @@ mod tests {
             old.remove(at + 1);
         }
         old.extend_from_slice(&xxh3_64(&old).to_le_bytes());
-        let read = Checkpoint::decode(&old).unwrap();
-        assert_eq!((read.data, read.entries().collect::<Result<Vec<_>>>().unwrap()), (&[][..], entries));
+        let read = read_whole(&old).unwrap();
+        assert_eq!((&*read.data, read.entries().unwrap()), (&[][..], entries));
     }
 
     #[test]
@@ -659,12 +618,12 @@ mod tests {
         let (head, tenants, entries) = sample();
         let bytes = sealed(&head, &tenants, &entries);
         for n in 0..bytes.len() {
-            assert_eq!(Checkpoint::decode(&bytes[..n]).unwrap_err().kind(), Kind::Corrupt, "cut to {n}");
+            assert_eq!(read_in_pieces(&bytes[..n]).unwrap_err().kind(), Kind::Corrupt, "cut to {n}");
         }
         for bit in 0..bytes.len() * 8 {
             let mut other = bytes.clone();
             other[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Checkpoint::decode(&other).unwrap_err().kind(), Kind::Corrupt, "bit {bit}");
+            assert_eq!(read_in_pieces(&other).unwrap_err().kind(), Kind::Corrupt, "bit {bit}");
         }
     }
 
@@ -673,38 +632,37 @@ mod tests {
     fn what_a_checksum_does_not_tell_is_checked() {
         let (head, tenants, entries) = sample();
         let bytes = sealed(&head, &tenants, &entries);
-        let resealed = |mut body: Vec<u8>| {
-            let sum = xxh3_64(&body);
-            body.extend_from_slice(&sum.to_le_bytes());
-            body
-        };
         let body = &bytes[..bytes.len() - CHECKSUM_BYTES];
         for n in 0..body.len() {
-            assert_refused(Checkpoint::decode(&resealed(body[..n].to_vec())), "truncated");
+            assert_eq!(
+                read_in_pieces(&resealed(body[..n].to_vec())).unwrap_err().kind(),
+                Kind::Corrupt,
+                "cut to {n}"
+            );
         }
         for extra in 1..80 {
-            assert_refused(
-                Checkpoint::decode(&resealed([body, &vec![0; extra]].concat())),
-                "bytes left over",
-            );
+            assert_refused(read_in_pieces(&resealed([body, &vec![0; extra]].concat())), "checksum is wrong");
         }
         for at in 0..body.len() {
             for value in [0, 1, 0x2f, 0x7f, 0xff] {
                 let mut other = body.to_vec();
                 other[at] = value;
                 let other = resealed(other);
-                assert_eq!(read_in_pieces(&other).is_ok(), Checkpoint::decode(&other).is_ok());
+                assert_eq!(
+                    read_in_pieces(&other).map_err(|e| e.kind()).err().unwrap_or(Kind::Corrupt),
+                    Kind::Corrupt
+                );
             }
         }
         let bad_parent = CheckpointEntry { parent: 2 * tenants.len() as u32, ..entries[0] };
-        assert_refused(Checkpoint::decode(&sealed(&head, &tenants, &[bad_parent])), "no parent directory");
+        assert_refused(read_in_pieces(&sealed(&head, &tenants, &[bad_parent])), "no parent directory");
         for name in [&b""[..], b".", b"..", b"a/b", b"a\0"] {
             let misnamed = CheckpointEntry { name, ..entries[2] };
-            assert_refused(Checkpoint::decode(&sealed(&head, &tenants, &[misnamed])), "invalid name");
+            assert_refused(read_in_pieces(&sealed(&head, &tenants, &[misnamed])), "invalid name");
             let parent = tenants.len() as u32;
             let value =
                 CheckpointEntry { name, parent, kind: RecordKind::File, directory: None, ..entries[2] };
-            assert!(Checkpoint::decode(&sealed(&head, &tenants, &[value])).is_ok(), "the whole key {name:?}");
+            assert!(read_in_pieces(&sealed(&head, &tenants, &[value])).is_ok(), "the whole key {name:?}");
         }
     }
 }

@@ -54,8 +54,6 @@ use std::time::Duration;
 use crate::store::NodeId;
 use inodes::virtual_ino::VirtualIno;
 
-pub use crate::channels::threads::HELD_THREADS;
-pub use crate::os::{fusermount, mounts::detach};
 pub use inodes::incarnation::Incarnation;
 
 pub(crate) use inodes::inherited::MissingDirectoryCreator;

@@ -58,7 +58,7 @@ pub use baseline::Baseline;
 pub use database::Database;
 pub use etcd::EtcdLedger;
 pub(crate) use etcd::membership::Membership;
-pub use fleet::{Census, Presence, StorageProgress, StorageStatus};
+pub use fleet::{Census, StorageProgress, StorageStatus};
 pub(crate) use fleet::{FleetMemberStatus, UndeletedStoreFiles};
 pub use local::LocalLedger;
 pub use markers::Applied;
@@ -97,19 +97,19 @@ pub trait Ledger: Send + Sync + Debug {
     /// that has registered before must present its last such token among `known`, which has several if replies were lost.
     ///
     /// # Errors
-    /// [`crate::Kind::Stale`] if the store is retired, or lacks the token because it is a copy or an older state.
+    /// [`crate::error::Kind::Stale`] if the store is retired, or lacks the token because it is a copy or an older state.
     fn register(&self, storage: Uuid, known: &[Token], next: Token) -> Result<()>;
 
     /// Records a new request durably, or returns the one that was submitted with the same `id`.
     ///
     /// # Errors
-    /// [`crate::Kind::Invalid`] if `id` was used for another scope or mode.
+    /// [`crate::error::Kind::Invalid`] if `id` was used for another scope or mode.
     fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted>;
 
     /// Reads a consistent snapshot of the removals that a store has acknowledged and has yet to apply. Changes nothing.
     ///
     /// # Errors
-    /// [`crate::Kind::NotFound`] for an identity that never registered, [`crate::Kind::Stale`] for a retired one.
+    /// [`crate::error::Kind::NotFound`] for an identity that never registered, [`crate::error::Kind::Stale`] for a retired one.
     fn standing(&self, storage: Uuid) -> Result<StorageProgress>;
 
     /// The removals that a store has not acknowledged yet, one per scope, in order of generation.
@@ -134,9 +134,9 @@ pub trait Ledger: Send + Sync + Debug {
     /// watermark only rises, so repeating an acknowledgement changes nothing.
     ///
     /// # Errors
-    /// [`crate::Kind::NotFound`] for an identity that never registered or a generation that was never assigned;
-    /// [`crate::Kind::Stale`] for a retired identity; [`crate::Kind::Invalid`] if the generation is of another scope;
-    /// [`crate::Kind::StaleGeneration`] if the store has already acknowledged a higher generation of that scope.
+    /// [`crate::error::Kind::NotFound`] for an identity that never registered or a generation that was never assigned;
+    /// [`crate::error::Kind::Stale`] for a retired identity; [`crate::error::Kind::Invalid`] if the generation is of another scope;
+    /// [`crate::error::Kind::StaleGeneration`] if the store has already acknowledged a higher generation of that scope.
     fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()>;
 
     /// Records the error of a failed attempt at a request, for people to see. The request stays pending.
@@ -145,7 +145,7 @@ pub trait Ledger: Send + Sync + Debug {
     /// Looks a request up by its generation or its id.
     ///
     /// # Errors
-    /// [`crate::Kind::NotFound`] if there is no such request, or it is no longer kept.
+    /// [`crate::error::Kind::NotFound`] if there is no such request, or it is no longer kept.
     fn request(&self, name: &RequestName) -> Result<Request>;
 
     /// Every request that is kept, oldest first.
@@ -193,13 +193,13 @@ pub trait Ledger: Send + Sync + Debug {
     /// Retires a store identity for good: no request waits for it, and its acknowledgements are refused.
     ///
     /// # Errors
-    /// [`crate::Kind::NotFound`] for an identity that never registered.
+    /// [`crate::error::Kind::NotFound`] for an identity that never registered.
     fn forget(&self, storage: Uuid) -> Result<()>;
 
     /// Like [`Ledger::forget`], but only if the store's daemon is not running.
     ///
     /// # Errors
-    /// [`crate::Kind::Busy`] if the daemon runs, since it would keep serving values that later removals report as removed.
+    /// [`crate::error::Kind::Busy`] if the daemon runs, since it would keep serving values that later removals report as removed.
     fn forget_absent(&self, storage: Uuid) -> Result<()> {
         self.forget(storage)
     }

@@ -48,11 +48,6 @@ pub struct Guard<'a> {
 }
 
 impl Credentials {
-    /// The credentials of the thread `tid` that sent a request. Its groups and capabilities are read from /proc.
-    pub fn of(uid: u32, gid: u32, tid: u32) -> Credentials {
-        Credentials::through_idmap(None, uid, gid, tid)
-    }
-
     /// Like [`Credentials::of`], for a request that may have come through an idmapped mount with this `mapping`.
     pub(crate) fn through_idmap(mapping: Option<MountIdmap>, uid: u32, gid: u32, tid: u32) -> Credentials {
         let status = ThreadStatus::of(tid);
@@ -244,10 +239,14 @@ mod tests {
     #[test]
     fn a_thread_tells_its_groups_and_capabilities() {
         let me = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
-        let mine =
-            Credentials::of(rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw(), me);
+        let mine = Credentials::through_idmap(
+            None,
+            rustix::process::getuid().as_raw(),
+            rustix::process::getgid().as_raw(),
+            me,
+        );
         let groups: Vec<u32> = rustix::process::getgroups().unwrap().iter().map(|gid| gid.as_raw()).collect();
         assert_eq!(mine.groups, Some(groups));
-        assert_eq!(Credentials::of(7, 7, 0).groups, None);
+        assert_eq!(Credentials::through_idmap(None, 7, 7, 0).groups, None);
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::dir::{Dir, DirEntry};
-use super::file::Attr;
 use crate::error::Result;
 
 /// A directory that is opened when it is used.
@@ -29,7 +28,7 @@ impl Below {
         [self.path.as_bytes(), b"/", name.as_ref()].concat()
     }
 
-    /// Opens the directory and passes it to `run`. Fails with [`crate::Kind::NotFound`] if it does not exist.
+    /// Opens the directory and passes it to `run`. Fails with [`crate::error::Kind::NotFound`] if it does not exist.
     pub fn with<T>(&self, run: impl FnOnce(&Dir) -> Result<T>) -> Result<T> {
         run(&self.above.open_dir(&self.path)?)
     }
@@ -54,7 +53,7 @@ impl Below {
         self.above.open_dir_if_any(self.path_of_entry(name))
     }
 
-    /// Opens or creates the subdirectory `name`. Fails with [`crate::Kind::NotFound`] if this directory is missing.
+    /// Opens or creates the subdirectory `name`. Fails with [`crate::error::Kind::NotFound`] if this directory is missing.
     pub fn ensure_dir(&self, name: impl AsRef<[u8]>, mode: u32) -> Result<Dir> {
         self.above.ensure_dir(self.path_of_entry(name), mode)
     }
@@ -67,11 +66,6 @@ impl Below {
     /// All entries except `.` and `..`. The list is empty if the directory does not exist.
     pub fn entries(&self) -> Result<Vec<DirEntry>> {
         self.above.open_dir_if_any(&self.path)?.map_or(Ok(Vec::new()), |dir| dir.entries_once())
-    }
-
-    /// The directory's own attributes.
-    pub fn attr(&self) -> Result<Attr> {
-        self.with(Dir::attr)
     }
 
     /// Makes the directory's entries durable.

@@ -205,7 +205,7 @@ impl Dir {
         )
     }
 
-    /// Makes a new file, open for reading and writing; a name that is taken is [`crate::Kind::Exists`].
+    /// Makes a new file, open for reading and writing; a name that is taken is [`crate::error::Kind::Exists`].
     pub fn create_file(&self, name: impl AsRef<[u8]>, mode: u32) -> Result<File> {
         call!("create");
         let name = name.as_ref();

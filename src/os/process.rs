@@ -255,11 +255,6 @@ fn read_proc(tid: u32, what: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The ID of a thread's process, which is that of its first thread. For a thread that is gone, `tid` itself.
-pub fn of_thread(tid: u32) -> u32 {
-    Process::of_thread(tid).pid
-}
-
 /// Whether threads `a` and `b` belong to one process, as far as /proc tells while `a` lives. False for thread ID 0, which
 /// stands for every caller in a foreign PID namespace.
 pub fn same_process(a: u32, b: u32) -> bool {
@@ -403,17 +398,6 @@ pub(crate) fn ancestors(tid: u32) -> impl Iterator<Item = u32> {
     parents.take(8)
 }
 
-/// Whether the process of thread `ancestor` is among the nearest ancestors of the process of thread `tid`.
-pub fn descends_from(tid: u32, ancestor: u32) -> bool {
-    ancestors(tid).any(|parent| same_process(ancestor, parent))
-}
-
-/// The process of a thread, and those whose descriptors it may have inherited.
-#[deprecated(note = "fencefs no longer uses it; to test for an ancestor, use `descends_from`")]
-pub fn lineage(tid: u32) -> Vec<u32> {
-    std::iter::once(of_thread(tid)).chain(ancestors(tid)).collect()
-}
-
 /// Whether `name` occurs in a thread's command line, as an argument or a delimited part of one. The read waits while the
 /// process changes its memory map, which may in turn wait for the daemon. So never call this on an event loop.
 pub fn was_given(tid: u32, name: &[u8]) -> bool {
@@ -486,7 +470,7 @@ mod tests {
                 program(tid).as_ref() == Some(&kept)
             };
             assert!((0..1_000_000).any(is_named), "{:?} is not {kept:?}", program(tid));
-            assert!(descends_from(tid, std::process::id()));
+            assert!(ancestors(tid).any(|parent| same_process(std::process::id(), parent)));
             child.kill().unwrap();
             // The killed child stays in /proc until it is reaped.
             while fate(tid) == ThreadExit::Ordinary {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::counting::shared::SharedCounters;
+use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
@@ -14,17 +14,20 @@ use crate::store::report::sizing::SharedHitRatioEstimator;
 use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 
-/// The shared parts from which each component's constructor takes those that it uses. Exists only while the store is built.
-pub(super) struct SharedStoreParts {
-    pub(super) disk: Arc<Disk>,
-    pub(super) horizon: Arc<LastSyncTracker>,
-    pub(super) index: Arc<CheckedIndexLock>,
-    pub(super) writes: Arc<OpenWriteTable>,
-    pub(super) events: Arc<StoreEventChannels>,
-    pub(super) errors: Arc<BackgroundErrorLog>,
+/// The parts that every component reaches through its field `base`.
+pub(crate) struct Base {
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) horizon: Arc<LastSyncTracker>,
+    pub(crate) index: Arc<CheckedIndexLock>,
+    pub(crate) writes: Arc<OpenWriteTable>,
+    pub(crate) events: Arc<StoreEventChannels>,
+    pub(crate) errors: Arc<BackgroundErrorLog>,
     pub(super) sizing: Arc<SharedHitRatioEstimator>,
-    pub(super) run_state: Arc<StartupRecoveryState>,
-    pub(super) counters: Arc<SharedCounters>,
-    pub(super) settings: Arc<StoreSettings>,
-    pub(super) root: Arc<StoreRoot>,
+    pub(crate) run_state: Arc<StartupRecoveryState>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) settings: Arc<StoreSettings>,
+    /// The store's directory and its lock. Fields are dropped in order, so this one is last, to release the lock last.
+    pub(crate) root: Arc<StoreRoot>,
 }
+
+tables!(Base { disk, index, writes, errors, sizing } except { horizon, settings, root });

@@ -26,7 +26,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::legacy;
 use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
-use crate::store::legacy::{TenantMap, TenantRule};
+use crate::store::mooncake::tenant_map::{TenantMap, TenantRule};
 use crate::store::{MountSizeSettings, StoreDirectoryOutline};
 use crate::supervision::running_daemon::{self, RunningDaemon};
 use crate::supervision::serving::{DaemonStartReason, StandInConditions};

@@ -27,7 +27,7 @@ impl CountsFile {
             serde_json::from_slice::<CarriedCounts>(&os::read_all(&file).unwrap_or_default())
         {
             sizing_of_store = saved.sizing.take_if(|_| is_stand_in);
-            store.hits().continue_counts(&saved);
+            store.hits.continue_counts(&saved);
         }
         Some(CountsFile { file, is_stand_in, sizing_of_store })
     }
@@ -38,7 +38,7 @@ impl CountsFile {
 
     /// Leaves the counts of `store` for the next daemon.
     pub(super) fn save(mut self, store: &Store) {
-        let mut counts = store.hits().save_counts();
+        let mut counts = store.hits.save_counts();
         if self.is_stand_in {
             counts.sizing = self.sizing_of_store.take();
         }

@@ -90,7 +90,7 @@ pub(super) fn serve(
         limits.tenants.apply(served.removals().store(), start.previous_store_outline().is_empty())?;
         limits.sizes = stand_in::STAND_IN_STORE_SIZE_SETTINGS;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
-    } else if start.previous_store_outline().is_of_another_store(served.removals().store().root()) {
+    } else if start.previous_store_outline().is_of_another_store(&served.removals().store().base.root) {
         limits.tenants.mark_store_as_replaced();
     }
     let daemon = Daemon {
@@ -288,10 +288,10 @@ impl Daemon<'_> {
         };
         limits.tenants.apply(self.store(), false)?;
         match self.served.is_stand_in() {
-            true => self.store().quotas().set_mount_sizes(limits.sizes),
+            true => self.store().quotas.set_mount_sizes(limits.sizes),
             false => shared_disk::set_sizes(self.args, self.place, self.store(), limits.sizes),
         }
-        self.store().periodic_task_runner().start_keeper()?;
+        self.store().keeper.start_keeper()?;
         if self.args.handed.is_some() {
             in_place.files.save_to_supervisor_memfd();
         }

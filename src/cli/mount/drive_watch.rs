@@ -102,14 +102,14 @@ fn find_outage_cause(
         return Some(format!("another drive was mounted at {}", drive.path.display()));
     }
     // An open store probes its disk itself, so wait for that probe. Either call blocks for as long as the drive hangs.
-    if writes && !store.is_some_and(|store| store.disk_check().request_and_await_disk_check()) {
+    if writes && !store.is_some_and(|store| store.disk_check.request_and_await_disk_check()) {
         drop(StoreRoot::probe_disk(&drive.store));
     }
     let store = store?;
-    if let Err(e) = store.disk_check().require_store_files_exist() {
+    if let Err(e) = store.disk_check.require_store_files_exist() {
         return Some(format!("{DAMAGED_STORE_CAUSE_PREFIX}{e}"));
     }
-    let failure = store.disk_check().disk_status().failure?;
+    let failure = store.disk_check.disk_status().failure?;
     let has_lasted = Timespec::now().millis().abs_diff(failure.since_ms) >= DISK_FAILURE_GRACE_MS;
     has_lasted.then(|| format!("the drive {} has failed: {}", drive.path.display(), failure.cause))
 }
@@ -125,14 +125,14 @@ pub(super) fn spawn_drive_recovery_watcher(
     let tell = move |cause: StandInCause| {
         parent.iter().for_each(|parent| parent.report_stand_in_cause(cause.name()))
     };
-    stand_in.disk().stand_in_cause().into_iter().for_each(&tell);
+    stand_in.base.disk.stand_in_cause().into_iter().for_each(&tell);
     let supervisor = supervised::open_supervisor_pidfd()?;
     let stand_in = Arc::downgrade(stand_in);
     let note = move |cause, why: &str| {
         let stand_in = stand_in.upgrade();
         stand_in
             .as_ref()
-            .and_then(|it| it.disk().missing_drive())
+            .and_then(|it| it.base.disk.missing_drive())
             .is_some_and(|drive| drive.note_cause(cause, why))
     };
     let report = move |cause: StandInCause, why: &str| {

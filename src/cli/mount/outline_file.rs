@@ -62,9 +62,9 @@ impl StoreSummaryMemfd {
     }
 
     pub(super) fn update(&self, store: &Store, uses_disk: bool) {
-        let uses_disk = uses_disk && !store.disk().is_disk_failed();
+        let uses_disk = uses_disk && !store.base.disk.is_disk_failed();
         let last = Arc::clone(&self.last.lock());
-        self.write(store.stand_in_transfer().build_directory_outline(&last, uses_disk));
+        self.write(store.stand_in_state.build_directory_outline(&last, uses_disk));
         if uses_disk {
             self.save_in_store_if_changed(store);
         }
@@ -74,7 +74,7 @@ impl StoreSummaryMemfd {
         let mut saved = self.saved.lock();
         let outline = Arc::clone(&self.last.lock());
         if *saved != outline {
-            match store.stand_in_transfer().save_directory_outline(Some(&outline)) {
+            match store.stand_in_state.save_directory_outline(Some(&outline)) {
                 Ok(()) => *saved = outline,
                 Err(e) => log::debug!("cannot save the outline in the store: {e}"),
             }

@@ -19,20 +19,20 @@ const LEAST_QUOTA: BytesOrDiskPercent = Percent(5);
 /// Applies `sizes` to the store, or lower limits if they are only defaults and the filesystem is shared.
 pub(super) fn set_sizes(args: &MountArgs, place: &MountPaths, store: &Store, mut sizes: MountSizeSettings) {
     let space = args.size().is_none().then(|| shared_space(&place.store, &place.mountpoint)).flatten();
-    let Some(space) = space else { return store.quotas().set_mount_sizes(sizes) };
-    let room = room_in(&space, store.usage(None).0);
+    let Some(space) = space else { return store.quotas.set_mount_sizes(sizes) };
+    let room = room_in(&space, store.quotas.usage(None).0);
     sizes.min_free = args.min_free.unwrap_or(Bytes(FREE_SHARE.bytes_of(room)));
     let kept_quota = sizes.kept_quota.or(Some(sizes.size));
-    store.quotas().set_mount_sizes(MountSizeSettings { size: NO_SIZE, kept_quota, ..sizes });
+    store.quotas.set_mount_sizes(MountSizeSettings { size: NO_SIZE, kept_quota, ..sizes });
     // A quota that is set at run time lasts as long as the mount, so only the first daemon chooses one.
     let quota = QUOTA_SHARE.bytes_of(room).max(LEAST_QUOTA.bytes_of(space.total_bytes));
     if sizes.kept_quota.is_none()
-        && let Err(e) = store.tenants().set_quota_bytes(quota)
+        && let Err(e) = store.tenants.set_quota_bytes(quota)
     {
         log::warn!(
             "the quota is not lowered for the other files on the store's filesystem (give --size): {e}"
         );
-        store.quotas().set_mount_sizes(sizes);
+        store.quotas.set_mount_sizes(sizes);
     }
 }
 

@@ -57,14 +57,14 @@ impl StandIn {
         );
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
-        store.disk().mark_as_stand_in_for_drive(MissingDrive::new(
+        store.base.disk.mark_as_stand_in_for_drive(MissingDrive::new(
             drive.display().to_string(),
             cause,
             why.to_owned(),
             !outline.is_empty(),
         ));
-        store.stand_in_transfer().learn_pins(outline);
-        if let Err(e) = store.stand_in_transfer().create_dirs_from_outline_once(outline, is_new) {
+        store.stand_in_state.learn_pins(outline);
+        if let Err(e) = store.stand_in_state.create_dirs_from_outline_once(outline, is_new) {
             log::error!("the stand-in lacks some of the store's tenants or directories: {e}");
         }
         Ok(stand_in)
@@ -85,7 +85,7 @@ impl StandIn {
         // A fleet's host learns only from its coordinator which values were removed while it was away.
         // A drive that returns to an earlier stand-in may have forgotten its last deletions.
         let has_current_values = updated.is_some() && !is_in_fleet && is_new;
-        store.stand_in_transfer().become_stand_in_for_opening_store(
+        store.stand_in_state.become_stand_in_for_opening_store(
             path,
             &ledger,
             has_attached,
@@ -97,11 +97,11 @@ impl StandIn {
                 outline.note_removals(ledger.removed.generations_by_scope());
                 outline.merge_minimum_epochs(&ledger.baseline);
                 outline.track_removals_since(known);
-                store.stand_in_transfer().create_tenants_from_outline(&outline, is_new)?;
+                store.stand_in_state.create_tenants_from_outline(&outline, is_new)?;
                 outline
             }
             None => {
-                store.stand_in_transfer().create_dirs_from_outline_once(known, is_new)?;
+                store.stand_in_state.create_dirs_from_outline_once(known, is_new)?;
                 known.clone()
             }
         };
@@ -125,7 +125,7 @@ impl StandIn {
                 let Some(stand_in) = open.upgrade() else { return };
                 match news {
                     Ok(Some(fleet)) => {
-                        match stand_in.stand_in_transfer().apply_unseen_removals(
+                        match stand_in.stand_in_state.apply_unseen_removals(
                             &fleet.removed,
                             &fleet.baseline,
                             heard,
@@ -179,7 +179,7 @@ impl StandIn {
             &mut |_, _| {},
             |_, _| Ok(()),
         )?;
-        removals.store().stand_in_transfer().continue_absent_names(absent);
+        removals.store().stand_in_state.continue_absent_names(absent);
         let open_store = Arc::new(Mutex::new(Arc::downgrade(removals.store())));
         Ok(StandIn { removals, open_store, _dir: dir })
     }
@@ -191,7 +191,7 @@ pub(super) fn drop_absent_values(store: &Store, last: &StoreDirectoryOutline) ->
         Some(dir) => AbsentNames::read(dir.absent_names_path())?,
         None => AbsentNames::default(),
     };
-    store.stand_in_transfer().drop_absent_values(&names, last)
+    store.stand_in_state.drop_absent_values(&names, last)
 }
 
 /// Copies to the real store what programs have made in the stand-in store `dir` since that was built from `outline`.
@@ -207,12 +207,12 @@ pub(super) fn carry_contents_over_to_store(
         Ok(stand_in) => stand_in,
         Err(e) => {
             log::warn!("{CONTENTS_LOST_MESSAGE}: {e}");
-            return store.stand_in_transfer().take_over_from_stand_in_store(None, outline);
+            return store.stand_in_state.take_over_from_stand_in_store(None, outline);
         }
     };
     let carried = store
-        .stand_in_transfer()
-        .take_over_from_stand_in_store(Some(stand_in.removals.store().stand_in_transfer()), outline);
+        .stand_in_state
+        .take_over_from_stand_in_store(Some(&stand_in.removals.store().stand_in_state), outline);
     if let Err(e) = stand_in.close() {
         log::debug!("cannot close the stand-in: {e}");
     }

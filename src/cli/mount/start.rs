@@ -250,15 +250,15 @@ impl<'a> DaemonStartup<'a> {
         self.wait_for_fuse_connection()?;
         let outline = self.previous_store_outline();
         stand_in::drop_absent_values(store, &outline)?;
-        if outline.is_of_another_store(store.root()) {
+        if outline.is_of_another_store(&store.base.root) {
             self.recreate_missing_dirs_on_use();
         }
         match self.takeover.as_ref().and_then(|_| stand_in::stand_in_dir_of_supervisor()) {
             Some(dir) => stand_in::carry_contents_over_to_store(store, dir, &outline)?,
-            None => store.stand_in_transfer().take_over_from_stand_in_store(None, &outline)?,
+            None => store.stand_in_state.take_over_from_stand_in_store(None, &outline)?,
         }
         if self.outline.is_none()
-            && let Err(e) = store.stand_in_transfer().save_directory_outline(None)
+            && let Err(e) = store.stand_in_state.save_directory_outline(None)
         {
             log::debug!("cannot delete the outline of an earlier mount: {e}");
         }

@@ -28,15 +28,15 @@ pub(super) fn clear(host: &Removals, name: &str, mode: Mode) {
 
 /// Submits enough removals that the ledger prunes its rows once. All but the last clear a tenant that is then deleted.
 pub(super) fn come_and_go(host: &Removals, round: usize) {
-    host.store.make_tenant(format!("uncleared-{round}").as_bytes(), 0o700, 0, 0).unwrap();
+    host.store.tenants.make_tenant(format!("uncleared-{round}").as_bytes(), 0o700, 0, 0).unwrap();
     if let Some(before) = round.checked_sub(1) {
-        host.store.remove_tenant(format!("uncleared-{before}").as_bytes()).unwrap();
+        host.store.tenants.remove_tenant(format!("uncleared-{before}").as_bytes()).unwrap();
     }
     for n in 1..KEPT {
         let name = format!("pvc-{round}-{n}");
-        host.store.make_tenant(name.as_bytes(), 0o700, 0, 0).unwrap();
+        host.store.tenants.make_tenant(name.as_bytes(), 0o700, 0, 0).unwrap();
         clear(host, &name, if n == 1 { Mode::Logical } else { Mode::Physical });
-        host.store.remove_tenant(name.as_bytes()).unwrap();
+        host.store.tenants.remove_tenant(name.as_bytes()).unwrap();
     }
     clear(host, "default", Mode::Physical);
 }
@@ -55,7 +55,7 @@ fn sizes(hosts: &[Arc<Removals>]) -> Vec<BTreeMap<String, usize>> {
         sizes.insert("(agent)".to_owned(), agent.get().unwrap());
         let outline = host
             .store
-            .stand_in_transfer()
+            .stand_in_state
             .build_directory_outline(&StoreDirectoryOutline::default(), true)
             .to_json();
         sizes.insert("(outline)".to_owned(), outline.iter().filter(|byte| **byte == b':').count());
@@ -122,9 +122,9 @@ fn a_deleted_tenant_keeps_its_rows_while_it_has_trash() {
     std::fs::create_dir_all(path.join("data/.trash/2/pvc-0-2@0.0")).unwrap();
     for n in 0..KEPT {
         let name = format!("later-{n}");
-        host.store.make_tenant(name.as_bytes(), 0o700, 0, 0).unwrap();
+        host.store.tenants.make_tenant(name.as_bytes(), 0o700, 0, 0).unwrap();
         clear(&host, &name, Mode::Physical);
-        host.store.remove_tenant(name.as_bytes()).unwrap();
+        host.store.tenants.remove_tenant(name.as_bytes()).unwrap();
     }
     let has_marker =
         |name: &[u8]| host.store.storage().applied().tenants.contains_key(&Tenant::new(name).unwrap());

@@ -25,21 +25,21 @@ fn owner() -> Owner {
 }
 
 fn make_tenant(store: &Store) -> NodeId {
-    store.make_tenant(NAME.as_bytes(), 0o700, owner().uid, owner().gid).unwrap()
+    store.tenants.make_tenant(NAME.as_bytes(), 0o700, owner().uid, owner().gid).unwrap()
 }
 
 fn put(store: &Arc<Store>, dir: NodeId) {
-    let mut staged = store.stage(dir, b"key", RecordKind::File, owner()).unwrap();
+    let mut staged = store.writer.stage(dir, b"key", RecordKind::File, owner()).unwrap();
     (&**staged.file()).write_all(b"value").unwrap();
-    store.publish(&mut staged, false).unwrap();
+    store.writer.publish(&mut staged, false).unwrap();
 }
 
 fn has_value(store: &Store) -> bool {
-    store.child(ROOT, NAME.as_bytes()).and_then(|dir| store.child(dir, b"key")).is_some()
+    store.records.child(ROOT, NAME.as_bytes()).and_then(|dir| store.records.child(dir, b"key")).is_some()
 }
 
 fn close(host: Arc<Removals>) {
-    let root = Arc::downgrade(host.store.root());
+    let root = Arc::downgrade(&host.store.base.root);
     host.close().unwrap();
     drop(host);
     assert!(wait_until(|| root.strong_count() == 0));
@@ -48,13 +48,13 @@ fn close(host: Arc<Removals>) {
 fn wait_until_idle(host: &Removals) {
     let storage = host.store.storage().identity();
     assert!(wait_until(
-        || host.ledger.poll(storage).unwrap().is_empty() && host.store.closed_scopes().is_empty()
+        || host.ledger.poll(storage).unwrap().is_empty() && host.store.removing.closed_scopes().is_empty()
     ));
 }
 
 /// Deletes the tenant, which was cleared, and then creates and deletes other tenants until its rows are dropped.
 fn delete_and_drop(host: &Removals) {
-    host.store.remove_tenant(NAME.as_bytes()).unwrap();
+    host.store.tenants.remove_tenant(NAME.as_bytes()).unwrap();
     come_and_go(host, 0);
     come_and_go(host, 1);
     assert!(wait_until(|| !host.store.storage().applied().tenants.contains_key(&tenant())));
@@ -174,7 +174,7 @@ fn poll_lists_a_missed_removal_whose_generation_is_not_its_own() {
     // Generation 1 belongs to another tenant's request, and the ledger has no generation 2.
     for generation in [1, 2].map(Generation) {
         let missed = Pending { scope: Scope::Tenant(tenant()), generation, mode: Mode::Physical };
-        host.store.accept_removal(&missed);
+        host.store.removing.accept_removal(&missed);
         assert_eq!(host.poll(host.store.storage().identity()).unwrap(), [missed]);
     }
     host.close().unwrap();
@@ -189,7 +189,7 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
     put(&host.store, make_tenant(&host.store));
     let stand_in = &interim.store;
     stand_in
-        .stand_in_transfer()
+        .stand_in_state
         .become_stand_in_for_opening_store(
             &path,
             &StoreRoot::read_applied_and_accepted_removals(&path).unwrap(),
@@ -198,19 +198,19 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
         )
         .unwrap();
     stand_in
-        .stand_in_transfer()
+        .stand_in_state
         .create_tenants_from_outline(
-            &host.store.stand_in_transfer().build_directory_outline(&StoreDirectoryOutline::default(), true),
+            &host.store.stand_in_state.build_directory_outline(&StoreDirectoryOutline::default(), true),
             true,
         )
         .unwrap();
-    let top = stand_in.child(ROOT, NAME.as_bytes()).unwrap();
-    let key = stand_in.stand_in_transfer().key_below(top, b"key").unwrap();
-    stand_in.stand_in_transfer().supersede_stored_value(top, &key).unwrap();
+    let top = stand_in.records.child(ROOT, NAME.as_bytes()).unwrap();
+    let key = stand_in.stand_in_state.key_below(top, b"key").unwrap();
+    stand_in.stand_in_state.supersede_stored_value(top, &key).unwrap();
     put(stand_in, top);
     host.store
-        .stand_in_transfer()
-        .take_over_from_stand_in_store(Some(stand_in.stand_in_transfer()), &StoreDirectoryOutline::default())
+        .stand_in_state
+        .take_over_from_stand_in_store(Some(&stand_in.stand_in_state), &StoreDirectoryOutline::default())
         .unwrap();
     assert!(has_value(&host.store));
     [host, interim].into_iter().for_each(close);
@@ -223,12 +223,12 @@ fn a_stand_in_clears_a_tenant_only_for_a_baseline_above_what_it_has_heard() {
     put(&host.store, make_tenant(&host.store));
     for (generation, stays) in [(64, true), (65, false)] {
         host.store
-            .stand_in_transfer()
+            .stand_in_state
             .apply_unseen_removals(&Applied::default(), &baseline(generation), Generation(64))
             .unwrap();
         assert_eq!(has_value(&host.store), stays);
         assert_eq!(
-            host.store.tree().epoch_shown_to_programs(&host.store.home(&tenant()).unwrap()).0,
+            host.store.tree.epoch_shown_to_programs(&host.store.records.tenant_epoch(&tenant()).unwrap()).0,
             generation
         );
     }

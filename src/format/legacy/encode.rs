@@ -1,7 +1,5 @@
 //! Writes a record in Mooncake's format.
 
-use std::io;
-
 use super::storage_key::StorageKey;
 use super::wire;
 
@@ -17,33 +15,12 @@ pub fn head(storage_key: &StorageKey, value_bytes: u64) -> Vec<u8> {
     out
 }
 
-/// Writes a whole record, taking exactly `value_bytes` from `value`. If `value` ends early, this fails with
-/// [`io::ErrorKind::UnexpectedEof`], and the output is not a valid record.
-pub fn write(
-    out: &mut (impl io::Write + ?Sized),
-    storage_key: &StorageKey,
-    value: &mut (impl io::Read + ?Sized),
-    value_bytes: u64,
-) -> io::Result<()> {
-    out.write_all(&head(storage_key, value_bytes))?;
-    let copied = io::copy(&mut io::Read::take(value, value_bytes), out)?;
-    if copied < value_bytes {
-        return Err(io::Error::new(
-            io::ErrorKind::UnexpectedEof,
-            format!("the value ends after {copied} of {value_bytes} bytes"),
-        ));
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
-        let mut out = Vec::new();
-        write(&mut out, &StorageKey::new(key).unwrap(), &mut { value }, value.len() as u64).unwrap();
-        out
+        [&head(&StorageKey::new(key).unwrap(), value.len() as u64), value].concat()
     }
 
     #[test]
@@ -54,17 +31,6 @@ mod tests {
         assert_eq!(long[..3], *b"\x0a\xc8\x01");
         assert_eq!(long[203..206], *b"\x12\xac\x02");
         assert_eq!(long.len(), 506);
-    }
-
-    #[test]
-    fn a_value_that_ends_early_is_an_error_and_more_is_left_alone() {
-        let key = StorageKey::new(&b"k"[..]).unwrap();
-        let short = write(&mut Vec::new(), &key, &mut &b"abc"[..], 4).unwrap_err();
-        assert_eq!(short.kind(), io::ErrorKind::UnexpectedEof);
-        let mut out = Vec::new();
-        let mut value = &b"abcdef"[..];
-        write(&mut out, &key, &mut value, 4).unwrap();
-        assert_eq!((out.as_slice(), value), (&b"\x0a\x01k\x12\x04abcd"[..], &b"ef"[..]));
     }
 
     #[test]

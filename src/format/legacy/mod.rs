@@ -22,10 +22,10 @@ mod tests;
 mod wire;
 
 pub use backend::{Pack, Part};
-pub use encode::{head, write};
+pub use encode::head;
 pub use fields::Span;
 pub use malformed::Malformed;
 pub use packed::{Packed, Place};
-pub use place::{FSDIR, LegacyPath, MAX_NAME_BYTES, STAGING, canonical_path, fits, path};
+pub use place::{FSDIR, LegacyPath, STAGING, canonical_path, fits, path};
 pub use record::{Record, locate, locate_bytes};
-pub use storage_key::{MAX_STORAGE_KEY_BYTES, StorageKey, TenantFault, Unowned};
+pub use storage_key::{StorageKey, Unowned};

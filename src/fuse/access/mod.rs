@@ -49,11 +49,11 @@ impl AccessControl {
             view: Arc::clone(view),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            namespace: Arc::clone(store.namespace()),
-            attributes: Arc::clone(store.attributes()),
-            tree: Arc::clone(store.tree()),
-            records: Arc::clone(store.records()),
-            disk: Arc::clone(store.disk()),
+            namespace: Arc::clone(&store.namespace),
+            attributes: Arc::clone(&store.attributes),
+            tree: Arc::clone(&store.tree),
+            records: Arc::clone(&store.records),
+            disk: Arc::clone(&store.base.disk),
         })
     }
 

@@ -79,14 +79,14 @@ impl FileCloser {
             opens: Arc::clone(opens),
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
-            writer: Arc::clone(store.writer()),
-            editor: Arc::clone(store.editor()),
-            attributes: Arc::clone(store.attributes()),
-            reader: Arc::clone(store.reader()),
-            quotas: Arc::clone(store.quotas()),
-            records: Arc::clone(store.records()),
-            disk: Arc::clone(store.disk()),
-            horizon: Arc::clone(store.last_sync_tracker()),
+            writer: Arc::clone(&store.writer),
+            editor: Arc::clone(&store.editor),
+            attributes: Arc::clone(&store.attributes),
+            reader: Arc::clone(&store.reader),
+            quotas: Arc::clone(&store.quotas),
+            records: Arc::clone(&store.records),
+            disk: Arc::clone(&store.base.disk),
+            horizon: Arc::clone(&store.base.horizon),
         })
     }
 

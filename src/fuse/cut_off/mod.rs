@@ -214,11 +214,11 @@ impl DescriptorRevoker {
             lookups: Arc::clone(lookups),
             opens: Arc::clone(opens),
             inodes: Arc::clone(inodes),
-            watch: Arc::clone(store.write_watch()),
-            survivors: Arc::clone(store.survivors()),
-            tree: Arc::clone(store.tree()),
+            watch: Arc::clone(&store.watch),
+            survivors: Arc::clone(&store.survivors),
+            tree: Arc::clone(&store.tree),
             cache: Arc::clone(cache),
-            removing: Arc::clone(store.removal_component()),
+            removing: Arc::clone(&store.removing),
         })
     }
 

@@ -123,7 +123,7 @@ impl FileIo {
         // Checked after the read, since a value that grows too much is marked as discarded before it is truncated.
         handle.require_no_lost_data()?;
         self.check_edit_fits_quota(handle)?;
-        self.counters.get().read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        self.counters.read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         Ok(data)
     }
 
@@ -181,7 +181,7 @@ impl FileIo {
         }
         drop(tracked);
         written?;
-        self.counters.get().written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        self.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         drop(behind);
         if let Some(writing) =
             handle.writing.as_ref().filter(|w| handle.is_overwriting_through_old_inode() && !w.is_staged())

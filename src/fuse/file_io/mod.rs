@@ -16,7 +16,7 @@ use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::store::attributes::AttributeWriter;
-use crate::store::counting::shared::SharedCounters;
+use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::space::SpaceAllocator;
 use crate::store::writing::ValueWriter;
@@ -33,7 +33,7 @@ pub(super) struct FileIo {
     attributes: Arc<AttributeWriter>,
     capacity: Arc<SpaceAllocator>,
     disk: Arc<Disk>,
-    counters: Arc<SharedCounters>,
+    counters: Arc<Counters>,
 }
 
 impl Scheduled for FileIo {
@@ -60,11 +60,11 @@ impl FileIo {
             writes: Arc::clone(writes),
             opens: Arc::clone(opens),
             workers: Arc::clone(workers),
-            writer: Arc::clone(store.writer()),
-            attributes: Arc::clone(store.attributes()),
-            capacity: Arc::clone(store.space_allocator()),
-            disk: Arc::clone(store.disk()),
-            counters: Arc::clone(store.shared_counters()),
+            writer: Arc::clone(&store.writer),
+            attributes: Arc::clone(&store.attributes),
+            capacity: Arc::clone(&store.capacity),
+            disk: Arc::clone(&store.base.disk),
+            counters: Arc::clone(&store.base.counters),
         })
     }
 }

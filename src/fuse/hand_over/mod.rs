@@ -364,9 +364,9 @@ impl HandOver {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            recovery: Arc::clone(store.recovery()),
-            disk: Arc::clone(store.disk()),
-            horizon: Arc::clone(store.last_sync_tracker()),
+            recovery: Arc::clone(&store.recovery),
+            disk: Arc::clone(&store.base.disk),
+            horizon: Arc::clone(&store.base.horizon),
         })
     }
 

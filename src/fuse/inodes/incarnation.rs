@@ -27,6 +27,7 @@ impl Incarnation {
     pub const LAST: Incarnation = Incarnation(0x7f);
 
     /// The daemon with this sequence number. `None` if the number does not fit into 7 bits.
+    #[cfg(test)]
     pub fn new(number: u8) -> Option<Self> {
         (u64::from(number) <= Self::LAST.0).then_some(Incarnation(number.into()))
     }

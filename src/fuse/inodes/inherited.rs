@@ -151,7 +151,7 @@ impl InheritedInodes {
         for (number, target) in notes.moving {
             let Some(at) = places.find_by_inode_number(number) else { continue };
             // The daemon died during a rename. The rename has taken place if the old name is free.
-            match find_node_by_parent_and_name(store.records(), top, &places, places.parent_and_name(at)) {
+            match find_node_by_parent_and_name(&store.records, top, &places, places.parent_and_name(at)) {
                 Some(_) => {}
                 None if make_missing.is_some() => undecided_moves.push((number, target.into_owned())),
                 None => places.set_parent_and_name(number, &target),
@@ -167,10 +167,10 @@ impl InheritedInodes {
         let by_position: Vec<InheritedDirectoryState> = (0..places.end()).map(first_state).collect();
         let pending = by_position.iter().filter(|state| **state == InheritedDirectoryState::Pending).count();
         let mut known = InheritedInodes {
-            stand_in_state: Arc::clone(store.stand_in_transfer()),
-            tree: Arc::clone(store.tree()),
-            removing: Arc::clone(store.removal_component()),
-            records: Arc::clone(store.records()),
+            stand_in_state: Arc::clone(&store.stand_in_state),
+            tree: Arc::clone(&store.tree),
+            removing: Arc::clone(&store.removing),
+            records: Arc::clone(&store.records),
 
             top,
             places,
@@ -191,7 +191,7 @@ impl InheritedInodes {
             open_files: notes.open_files,
         };
         let mut closed = HashSet::new();
-        if store.disk().is_stand_in_store() {
+        if store.base.disk.is_stand_in_store() {
             known.searches = notes.searches;
         } else if notes.searches.count() > 0 {
             closed = known.directories_searched_without_permission(&notes.searches);
@@ -205,7 +205,7 @@ impl InheritedInodes {
                 continue;
             }
             match find_node_by_parent_and_name(
-                store.records(),
+                &store.records,
                 top,
                 &known.places,
                 (place.parent, &place.word),

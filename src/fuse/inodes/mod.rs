@@ -63,9 +63,9 @@ impl InodeNumberMap {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(store: &crate::store::Store, top: NodeId) -> Self {
         InodeNumberMap {
-            tree: Arc::clone(store.tree()),
-            removing: Arc::clone(store.removal_component()),
-            records: Arc::clone(store.records()),
+            tree: Arc::clone(&store.tree),
+            removing: Arc::clone(&store.removing),
+            records: Arc::clone(&store.records),
 
             top,
             incarnation: Incarnation::default(),
@@ -94,8 +94,8 @@ impl InodeNumberMap {
         let mut inherited = InheritedInodes::from_journal_text(store, top, &text, make_missing);
         drop(text);
         // A stand-in for an opening store lists nothing, so keep the readdir cookies for the next daemon to continue.
-        let keeps_cookies = store.tree().are_old_readdir_cookies_valid()
-            || store.disk().path_of_store_being_opened().is_some();
+        let keeps_cookies = store.tree.are_old_readdir_cookies_valid()
+            || store.base.disk.path_of_store_being_opened().is_some();
         let cookies = inherited.cookies.filter(|_| keeps_cookies).unwrap_or(incarnation);
         let highest_slot =
             AtomicU32::new(if incarnation.is_before_first_wraparound() { u32::MAX } else { 0 });
@@ -106,9 +106,9 @@ impl InodeNumberMap {
         inherited.puts.mark_earlier_daemons_writers_lost();
         let puts = Mutex::new(UnfinishedPutsAndRenames::new(std::mem::take(&mut inherited.puts)));
         let inodes = InodeNumberMap {
-            tree: Arc::clone(store.tree()),
-            removing: Arc::clone(store.removal_component()),
-            records: Arc::clone(store.records()),
+            tree: Arc::clone(&store.tree),
+            removing: Arc::clone(&store.removing),
+            records: Arc::clone(&store.records),
 
             top,
             incarnation,
@@ -245,7 +245,7 @@ mod tests {
             .unwrap()
         };
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
-        let [kept, gone] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner).unwrap());
+        let [kept, gone] = [b"a", b"b"].map(|name| store.namespace.make_dir(top, name, owner).unwrap());
         let first = daemon(0);
         first.journal_directory_for_kernel(kept);
         first.journal_directory_for_kernel(gone);
@@ -302,13 +302,13 @@ mod tests {
         let top = fs.inodes.mount_root_node();
         let file = journal_of_four();
         let make = || {
-            let namespace = Arc::clone(fs.store.namespace());
+            let namespace = Arc::clone(&fs.store.namespace);
             MissingDirectoryCreator(Box::new(move |_, dir, name| _ = namespace.make_dir(dir, name, OWNER)))
         };
         let inodes = follow(&fs, &file, Some(make()));
         assert_eq!(inodes.inherited().resolve_without_creating(12), None);
         let b = inodes.node(INodeNo(12)).unwrap();
-        assert_eq!(fs.store.parent(b).ok(), fs.store.child(top, b"a"));
+        assert_eq!(fs.store.tree.parent(b).ok(), fs.store.records.child(top, b"a"));
         inodes.journal_deleted_nodes(&[b]);
         inodes.invalidate_earlier_daemons_removed_dirs([top].into_iter());
         assert!(inodes.is_stale_from_earlier_daemon(INodeNo(14)));
@@ -320,10 +320,10 @@ mod tests {
     fn a_new_directory_does_not_get_the_number_of_a_lost_one() {
         let (_dir, fs) = quiet();
         let top = fs.inodes.mount_root_node();
-        let kept = fs.store.make_dir(top, b"c", OWNER).unwrap();
+        let kept = fs.store.namespace.make_dir(top, b"c", OWNER).unwrap();
         let inodes = follow(&fs, &journal_of_four(), None);
         inodes.resolve_inherited_directory_name(top, b"a");
-        let new = fs.store.make_dir(top, b"a", OWNER).unwrap();
+        let new = fs.store.namespace.make_dir(top, b"a", OWNER).unwrap();
         assert_ne!(inodes.number(new), INodeNo(11));
         assert_eq!(inodes.number(kept), INodeNo(13));
     }
@@ -345,7 +345,7 @@ mod tests {
             .unwrap()
         };
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
-        let [kept, other] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner).unwrap());
+        let [kept, other] = [b"a", b"b"].map(|name| store.namespace.make_dir(top, name, owner).unwrap());
         let first = daemon(0);
         first.journal_directory_for_kernel(kept);
         for later in [128, 256, 384, 1 << 15].map(daemon) {
@@ -363,7 +363,7 @@ mod tests {
         let top = fs.inodes.mount_root_node();
         let file = tempfile::tempfile().unwrap();
         let inodes = follow(&fs, &file, None);
-        let dir = store.make_dir(top, b"d", OWNER).unwrap();
+        let dir = store.namespace.make_dir(top, b"d", OWNER).unwrap();
         let place = crate::fuse::writes::EntryName::new(top, &b"d"[..]);
         let changes: [&dyn Fn(); 2] = [&|| inodes.journal_deleted_nodes(&[dir]), &|| {
             inodes.rename_with_journal(dir, &place, || Ok(())).unwrap()
@@ -393,11 +393,11 @@ mod tests {
         )
         .unwrap();
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
-        let make = |n: usize| store.make_dir(top, format!("d{n}").as_bytes(), owner).unwrap();
+        let make = |n: usize| store.namespace.make_dir(top, format!("d{n}").as_bytes(), owner).unwrap();
         let (kept, passing): (Vec<_>, _) = ((1..600).map(make).collect(), make(0));
         kept.iter().for_each(|id| inodes.journal_directory_for_kernel(*id));
         let look_up_and_forget = || {
-            store.retain(passing).unwrap();
+            store.tree.add_reference(passing).unwrap();
             inodes.journal_directory_for_kernel(passing);
             inodes.lower_lookup_count(passing, 1);
         };

@@ -34,8 +34,8 @@ impl TenantsFileApplier {
         TenantsFileApplier {
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            tenants: Arc::clone(store.tenants()),
-            tree: Arc::clone(store.tree()),
+            tenants: Arc::clone(&store.tenants),
+            tree: Arc::clone(&store.tree),
         }
     }
 

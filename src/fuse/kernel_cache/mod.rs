@@ -155,11 +155,11 @@ impl KernelCache {
         let mut listed = SplitMap::default();
         listed.insert(inodes.mount_root_node(), None);
         KernelCache {
-            tree: Arc::clone(store.tree()),
-            removing: Arc::clone(store.removal_component()),
-            records: Arc::clone(store.records()),
-            disk: Arc::clone(store.disk()),
-            events: Arc::clone(store.events()),
+            tree: Arc::clone(&store.tree),
+            removing: Arc::clone(&store.removing),
+            records: Arc::clone(&store.records),
+            disk: Arc::clone(&store.base.disk),
+            events: Arc::clone(&store.base.events),
 
             inodes: Arc::clone(inodes),
             notifier: Mutex::default(),
@@ -494,7 +494,7 @@ mod tests {
         let (_dir, fs) = quiet();
         let awaited = listen(&fs.cache.awaited);
         let unawaited = listen(&fs.cache.unawaited);
-        fs.store.accept_removal(&Removal {
+        fs.store.removing.accept_removal(&Removal {
             scope: Scope::Global,
             generation: Generation(1),
             mode: Mode::Physical,
@@ -527,7 +527,7 @@ mod tests {
     fn closes_wait_for_invalidations_while_too_many_are_queued() {
         let (_dir, fs) = quiet();
         let kernel = listen(&fs.cache.awaited);
-        let tenant_epoch = fs.store.home_of(fs.inodes.mount_root_node()).unwrap();
+        let tenant_epoch = fs.store.records.tenant_epoch_of(fs.inodes.mount_root_node()).unwrap();
         let _stuck = fall_behind(
             &fs.cache,
             INVALIDATION_BACKLOG_THAT_DELAYS_CLOSE + 3 * INVALIDATIONS_AWAITED_PER_CLOSE,
@@ -551,10 +551,11 @@ mod tests {
         let (_dir, fs) = quiet();
         let top = fs.inodes.mount_root_node();
         let owner = crate::store::Owner { mode: 0o755, uid: 0, gid: 0 };
-        let dir = fs.store.make_dir(top, b"d", owner).unwrap();
-        let link = fs.store.make_symlink(top, b"l", b"d", owner).unwrap();
-        [dir, link].iter().for_each(|id| fs.store.retain(*id).unwrap());
+        let dir = fs.store.namespace.make_dir(top, b"d", owner).unwrap();
+        let link = fs.store.namespace.make_symlink(top, b"l", b"d", owner).unwrap();
+        [dir, link].iter().for_each(|id| fs.store.tree.add_reference(*id).unwrap());
         fs.store
+            .removing
             .remove(&Removal { scope: Scope::Global, generation: Generation(1), mode: Mode::Physical })
             .unwrap();
         let (unlock, ran) = fall_behind(&fs.cache, 100);

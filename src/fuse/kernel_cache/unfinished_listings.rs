@@ -61,7 +61,7 @@ mod tests {
     fn a_listing_counts_until_its_thread_goes_on() {
         let (_dir, fs) = quiet();
         let top = fs.inodes.mount_root_node();
-        let other = fs.store.make_dir(top, b"d", Owner { mode: 0o755, uid: 0, gid: 0 }).unwrap();
+        let other = fs.store.namespace.make_dir(top, b"d", Owner { mode: 0o755, uid: 0, gid: 0 }).unwrap();
         let now = Instant::now();
         let mut listings = UnfinishedListings::default();
         for (tid, offset) in [(1, 0), (1, 9), (1, 0), (2, 0), (0, 0), (0, 9), (0, 0)] {

@@ -87,9 +87,9 @@ impl RecordLender {
             workers: Arc::clone(workers),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            reader: Arc::clone(store.reader()),
-            hits: Arc::clone(store.hits()),
-            records: Arc::clone(store.records()),
+            reader: Arc::clone(&store.reader),
+            hits: Arc::clone(&store.hits),
+            records: Arc::clone(&store.records),
         })
     }
 }

@@ -43,7 +43,7 @@ impl LookupCounter {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            tree: Arc::clone(store.tree()),
+            tree: Arc::clone(&store.tree),
         })
     }
 

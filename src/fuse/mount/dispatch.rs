@@ -143,7 +143,7 @@ impl RequestGuard<'_> {
     /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
     fn exempt_new_name_from_miss_count(&self, who: Caller, name: &ParentInodeAndName, how: NameCreationKind) {
         if let Ok(ResolvedEntryName { at, .. }) = self.access.resolve_name_to_change(who, name) {
-            self.store.hits().cancel_miss_for_created_name(who.tid, at.dir, &at.name, how);
+            self.store.hits.cancel_miss_for_created_name(who.tid, at.dir, &at.name, how);
         }
     }
 
@@ -175,7 +175,7 @@ impl RequestGuard<'_> {
     ) {
         self.exempt_new_name_from_miss_count(locked.who, &at, NameCreationKind::Exclusive);
         let backlog = matches!(what, EntryKindToCreate::Directory).then(|| {
-            self.store.mover().work_needed_before_mkdir(self.inodes.node_or_invalid_id(at.parent), &at.name)
+            self.store.mover.work_needed_before_mkdir(self.inodes.node_or_invalid_id(at.parent), &at.name)
         });
         let plan = self.scheduler.plan_change_after_pending_closes(locked, &[&at]);
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.make_entry(locked.who, &at, &what, mode);
@@ -462,7 +462,7 @@ impl Filesystem for Dispatcher {
         fs.exempt_new_name_from_miss_count(locked.who, &new, NameCreationKind::Exclusive);
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_invalid_id(at.parent), &*at.name));
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
-        let backlog = fs.store.mover().work_needed_before_rename(from.into(), to.into(), is_exchange);
+        let backlog = fs.store.mover.work_needed_before_rename(from.into(), to.into(), is_exchange);
         let mut plan = fs.scheduler.plan_change_after_pending_closes(locked, &[&old, &new]);
         let deferred = if is_exchange {
             None
@@ -570,7 +570,7 @@ impl Filesystem for Dispatcher {
         let how =
             if flags & libc::O_EXCL == 0 { NameCreationKind::Created } else { NameCreationKind::Exclusive };
         fs.exempt_new_name_from_miss_count(locked.who, &name, how);
-        fs.store.namespace().mark_thread_as_value_creator(locked.who.tid);
+        fs.store.namespace.mark_thread_as_value_creator(locked.who.tid);
         let opener = Arc::clone(&fs.opener);
         let create = move |reply| {
             opener.create(locked, name, ModeAndUmask::new(mode, umask), OpenFileFlags(flags), reply)
@@ -594,7 +594,7 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, RequestKind::Tmpfile, RequestTarget::Inode(parent));
         let opener = Arc::clone(&fs.opener);
         let locked = fs.creating_caller_with_owner(req, parent, owner);
-        fs.store.namespace().mark_thread_as_value_creator(locked.who.tid);
+        fs.store.namespace.mark_thread_as_value_creator(locked.who.tid);
         fs.gate.admit_or_hold_open(
             locked.who,
             HeldRequestKind::Open,
@@ -795,8 +795,8 @@ impl Filesystem for Dispatcher {
         if name == at_rest::WAIT_FOR_IDLE_XATTR {
             fs.opener.invalidate_entries_of_inherited_inodes();
             return at_rest::reply_once_mount_is_idle(
-                fs.store.write_watch(),
-                fs.store.periodic_task_runner(),
+                &fs.store.watch,
+                &fs.store.keeper,
                 &fs.workers,
                 &fs.publisher,
                 size,

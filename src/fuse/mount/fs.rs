@@ -97,7 +97,7 @@ impl Fs {
             lending: Some(false),
             lending_off_reason: None,
         });
-        report_disk_errors_to(store.disk_check());
+        report_disk_errors_to(&store.disk_check);
         let settings = Arc::new(settings.clone());
         let cache = Arc::new(KernelCache::new(&store, &inodes));
         let opens = Arc::new(OpenFileTable::new(inodes.daemon_sequence_number()));
@@ -187,10 +187,10 @@ impl Fs {
             &virtual_files,
             &attribute_editor,
         );
-        let stand_in = store
-            .disk()
-            .is_stand_in_store()
-            .then(|| StandInRequestFilter::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
+        let stand_in =
+            store.base.disk.is_stand_in_store().then(|| {
+                StandInRequestFilter::new(&store, &settings, &inodes, &cache, &workers, &held, &access)
+            });
         let event_loops = EventLoops::new(&workers, &opens, &gate);
         let hand_over = HandOver::new(
             &store,

@@ -113,12 +113,12 @@ mod tests {
     #[test]
     fn a_request_by_key_uses_its_tenants_share() {
         let (_dir, fs) = quiet();
-        let top = fs.store.tenant_node(&Tenant::default_tenant()).unwrap();
+        let top = fs.store.tree.tenant_node(&Tenant::default_tenant()).unwrap();
         let first = VirtualIno::directory(top.slot()).user_visible_inode_number();
         let by_key = (first..).map(VirtualIno::from_number).find(|it| it.is_by_key_directory()).unwrap();
         assert_eq!(
             fs.access.tenant_number(fs.inodes.virtual_ino(by_key)),
-            Some(fs.store.home_of(top).unwrap().number)
+            Some(fs.store.records.tenant_epoch_of(top).unwrap().number)
         );
     }
 }

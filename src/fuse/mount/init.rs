@@ -64,7 +64,7 @@ impl Fs {
             kernel::mark_feature_missing(kernel::FuseKernelFeature::Passthrough);
         }
         let offered = self.settings.passthrough != Passthrough::Off
-            && passthrough::negotiate(config, self.store.disk().may_be_on_stacked_filesystem());
+            && passthrough::negotiate(config, self.store.base.disk.may_be_on_stacked_filesystem());
         self.opens.set_passthrough(offered);
     }
 }

@@ -159,7 +159,7 @@ fn choose_event_loop_counts(
 ) -> EventLoopCounts {
     let copies = match settings.passthrough {
         Passthrough::Auto => {
-            !passthrough::probe_on_temporary_mount(store.path(), store.disk(), store.writer())
+            !passthrough::probe_on_temporary_mount(store.path(), &store.base.disk, &store.writer)
         }
         mode => mode == Passthrough::Off,
     };
@@ -220,18 +220,6 @@ impl Mount {
         move || files.mount_facts(&crate::scope::Audience::Store)
     }
 
-    /// Mounts a store at `mountpoint`, or serves the connection of `takeover`. If `replaced` names the connection of a dead
-    /// mount there, the new mount takes its place. The mount is live when this returns.
-    #[deprecated(note = "fencefs no longer uses it; mount with the program `fencefs mount`")]
-    pub fn new(
-        removals: Arc<Removals>,
-        place: (&Path, Option<u32>),
-        settings: &MountSettings,
-        takeover: Option<Takeover>,
-    ) -> Result<Mount> {
-        Mount::with_idmap_and_event_loops(removals, place, settings, takeover, false, None)
-    }
-
     /// Like [`Mount::new`], with the options `--allow-idmap` and `--event-loops`.
     pub(crate) fn with_idmap_and_event_loops(
         removals: Arc<Removals>,
@@ -245,10 +233,10 @@ impl Mount {
         let allows_idmap = choose_idmap(wants_idmap, takeover.as_ref())?;
         let store = Arc::clone(removals.store());
         let top = match &settings.tenant {
-            Some(tenant) => store.tree().tenant_node(tenant).or_else(|_| {
+            Some(tenant) => store.tree.tenant_node(tenant).or_else(|_| {
                 let uid = rustix::process::geteuid().as_raw();
                 let gid = rustix::process::getegid().as_raw();
-                store.tenants().make_tenant(tenant.as_str().as_bytes(), NEW_TENANT_MODE, uid, gid)
+                store.tenants.make_tenant(tenant.as_str().as_bytes(), NEW_TENANT_MODE, uid, gid)
             })?,
             None => ROOT,
         };
@@ -271,7 +259,7 @@ impl Mount {
             )?,
             None => InodeNumberMap::new(&store, top),
         };
-        inodes.add_saved_puts(&store.survivors().read_saved_puts(), identity);
+        inodes.add_saved_puts(&store.survivors.read_saved_puts(), identity);
         let fs = Fs::new(removals, settings, inodes, loops)?;
         if allows_idmap {
             fs.idmap.allow();
@@ -365,7 +353,7 @@ impl Mount {
             return Ok(None);
         }
         let tried = if self.fs.opens.is_passthrough_enabled() {
-            let file = self.fs.store.writer().create_unlinked_probe_file()?;
+            let file = self.fs.store.writer.create_unlinked_probe_file()?;
             match self.fs.opener.backing_id_registry() {
                 Some(backings) => backings.probe_and_get_first_backing_id(&self.session, &file),
                 None => passthrough::try_register_backing_file(&self.session, &file),
@@ -464,7 +452,7 @@ impl Mount {
         fs.publisher.publish_all_deferred();
         fs.workers.removal_wait_queue().close_and_drop_jobs();
         fs.virtual_files.end_waiters_at_unmount();
-        fs.store.survivors().snapshot_open_files_at_mount_end();
+        fs.store.survivors.snapshot_open_files_at_mount_end();
         fs.opens.discard_all_pending_writes();
         end.over.lock().take().unwrap_or(Ok(()))
     }
@@ -514,9 +502,9 @@ mod tests {
 
         let store = removals.store();
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
-        let a = store.make_tenant(b"a", 0o755, 0, 0).unwrap();
-        let [d, f] = [&b"d"[..], b"f"].map(|name| store.make_dir(a, name, owner).unwrap());
-        let sub = store.make_dir(d, b"sub", owner).unwrap();
+        let a = store.tenants.make_tenant(b"a", 0o755, 0, 0).unwrap();
+        let [d, f] = [&b"d"[..], b"f"].map(|name| store.namespace.make_dir(a, name, owner).unwrap());
+        let sub = store.namespace.make_dir(d, b"sub", owner).unwrap();
         let known = InheritedInodes::from_journal_text(store, ROOT, journal, None);
         let stands_for = [4, 6, 7, 10, 9].map(|number| known.directory_for_request(number));
         assert_eq!(stands_for, [Some(a), Some(d), Some(sub), Some(f), None]);

@@ -71,10 +71,10 @@ impl DirectoryEditor {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            namespace: Arc::clone(store.namespace()),
-            writer: Arc::clone(store.writer()),
-            tree: Arc::clone(store.tree()),
-            records: Arc::clone(store.records()),
+            namespace: Arc::clone(&store.namespace),
+            writer: Arc::clone(&store.writer),
+            tree: Arc::clone(&store.tree),
+            records: Arc::clone(&store.records),
         })
     }
 }

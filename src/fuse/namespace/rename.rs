@@ -211,8 +211,7 @@ impl DirectoryEditor {
 
     fn rename_key(&self, who: Caller, EntryRename { from, to, how }: EntryRename) -> Result<()> {
         let opener = self.opens.processes.opener_for_eviction_order(who);
-        let renamed =
-            self.namespace.rename_for_client((from.dir, &from.name), (to.dir, &to.name), how, opener);
+        let renamed = self.namespace.rename((from.dir, &from.name), (to.dir, &to.name), how, opener);
         // `Locked` means an open writer prevents a rename by copying. RELEASE may lag behind close(2), so allow a retry.
         renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.marked_as_retryable() } else { e })
     }

@@ -57,7 +57,7 @@ impl NodeView {
         lookups: &Arc<LookupCounter>,
     ) -> Arc<Self> {
         Arc::new(NodeView {
-            is_stand_in: store.disk().is_stand_in_store(),
+            is_stand_in: store.base.disk.is_stand_in_store(),
             lookups: Arc::clone(lookups),
             locked: Arc::clone(locked),
             retries: Arc::clone(retries),
@@ -66,13 +66,13 @@ impl NodeView {
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            reporter: Arc::clone(store.reporter()),
-            attributes: Arc::clone(store.attributes()),
-            reader: Arc::clone(store.reader()),
-            tree: Arc::clone(store.tree()),
-            lifetimes: Arc::clone(store.lifetimes()),
-            records: Arc::clone(store.records()),
-            store_settings: Arc::clone(store.shared_settings()),
+            reporter: Arc::clone(&store.reporter),
+            attributes: Arc::clone(&store.attributes),
+            reader: Arc::clone(&store.reader),
+            tree: Arc::clone(&store.tree),
+            lifetimes: Arc::clone(&store.lifetimes),
+            records: Arc::clone(&store.records),
+            store_settings: Arc::clone(&store.base.settings),
         })
     }
 }

@@ -412,17 +412,15 @@ impl FileOpener {
             rules::may_read_unlinked(who.arrival, is_whole).then_some(()).ok_or_else(Error::stale_inode)?;
             return self.add_read_or_edit_handle(op, open, HandleAccess::Read);
         }
-        let (file, span) = match (
-            self.reader.open_value_to_read(id, opener, from)?,
-            self.retries.valid_value_kept_open(who, id),
-        ) {
-            (Some(value), _) => (Arc::new(value.file), value.span),
-            (None, Some(kept_open)) => (kept_open.file, None),
-            (None, None) if !rules::stale_inode_open_gets_current_value(who.arrival) => {
-                return Err(Error::stale_inode());
-            }
-            (None, None) => self.open_value_that_replaced(op, id).map(|next| (next.file, next.span))?,
-        };
+        let (file, span) =
+            match (self.reader.open_value(id, opener, from)?, self.retries.valid_value_kept_open(who, id)) {
+                (Some(value), _) => (Arc::new(value.file), value.span),
+                (None, Some(kept_open)) => (kept_open.file, None),
+                (None, None) if !rules::stale_inode_open_gets_current_value(who.arrival) => {
+                    return Err(Error::stale_inode());
+                }
+                (None, None) => self.open_value_that_replaced(op, id).map(|next| (next.file, next.span))?,
+            };
         self.opens.check_descriptor_limit(who, &file)?;
         self.add_read_or_edit_handle(
             op,
@@ -446,20 +444,18 @@ impl FileOpener {
     fn open_for_in_place_edit(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         let who = op.who;
         let reads = op.flags.is_read_write() && !op.flags.truncates();
-        let file = match self.editor.begin_edit_for_client(
-            id,
-            self.opens.processes.opener_for_eviction_order(who),
-            reads,
-        )? {
-            Some((file, _)) => file,
-            None => {
-                let kept_open = self.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file);
-                let unlinked = kept_open.or_else(|| self.unpublished_file_for_reopen(who, id));
-                let file = Arc::new(os::reopen_to_write(&*unlinked.ok_or_else(Error::stale_inode)?)?);
-                self.editor.begin_edit_of_unlinked_value(id, &file)?;
-                file
-            }
-        };
+        let file =
+            match self.editor.begin_edit(id, self.opens.processes.opener_for_eviction_order(who), reads)? {
+                Some((file, _)) => file,
+                None => {
+                    let kept_open =
+                        self.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file);
+                    let unlinked = kept_open.or_else(|| self.unpublished_file_for_reopen(who, id));
+                    let file = Arc::new(os::reopen_to_write(&*unlinked.ok_or_else(Error::stale_inode)?)?);
+                    self.editor.begin_edit_of_unlinked_value(id, &file)?;
+                    file
+                }
+            };
         let open = || {
             self.opens.open_inode_of(id).map_or(Ok(()), |open| open.require_same_record_file(&file))?;
             if op.flags.truncates() {

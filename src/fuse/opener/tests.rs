@@ -36,16 +36,17 @@ const READER: Caller = Caller::new(0, 0, u32::MAX - 1);
 fn replace(fs: &TestFs, value: u32, renames: bool) {
     let name: &[u8] = if renames { b"temporary" } else { b"key" };
     let mut staged =
-        fs.store.writer().stage(fs.inodes.mount_root_node(), name, RecordKind::File, OWNER).unwrap();
+        fs.store.writer.stage(fs.inodes.mount_root_node(), name, RecordKind::File, OWNER).unwrap();
     (&**staged.file()).write_all(&value.to_le_bytes()).unwrap();
-    fs.store.writer().publish(&mut staged, false).unwrap();
+    fs.store.writer.publish(&mut staged, false).unwrap();
     if renames {
         fs.store
-            .namespace()
+            .namespace
             .rename(
                 (fs.inodes.mount_root_node(), name),
                 (fs.inodes.mount_root_node(), b"key"),
                 RenameHow::Replace,
+                None,
             )
             .unwrap();
     }
@@ -73,7 +74,7 @@ fn open(fs: &Arc<TestFs>, flags: i32, looked: fn(&TestFs)) -> Result<OpenedFile>
             panic!("a value is no virtual file")
         };
         let done = open_inode(fs, READER, id, flags);
-        fs.store.tree().release_references(id, 1);
+        fs.store.tree.release_references(id, 1);
         if !done.as_ref().is_err_and(|e| e.kind() == Kind::Stale) {
             return done;
         }
@@ -84,7 +85,7 @@ fn open(fs: &Arc<TestFs>, flags: i32, looked: fn(&TestFs)) -> Result<OpenedFile>
 fn close(fs: &TestFs, opened: &OpenedFile) {
     let handle = fs.opens.take_handle(opened.fh.0).unwrap();
     if let Some(id) = handle.edits {
-        fs.store.editor().end_edit(id, handle.file.file_after_write_blocking()).unwrap();
+        fs.store.editor.end_edit(id, handle.file.file_after_write_blocking()).unwrap();
     }
     if let Some(writing) = &handle.writing {
         fs.publisher.discard(writing);
@@ -120,7 +121,7 @@ fn open_beside_replacements(fs: &Arc<TestFs>, looked: fn(&TestFs)) {
     }
     writer.join().unwrap();
     assert!(fs.opener.retries.is_empty(), "somebody is expected who was served");
-    assert_eq!(fs.store.tree().check_index_consistency(), [""; 0]);
+    assert_eq!(fs.store.tree.check_index_consistency(), [""; 0]);
 }
 
 #[test]
@@ -135,9 +136,9 @@ fn in_no_order_is_an_open_inode_told_its_successors_length() {
     let (_dir, fs) = quiet();
     explore_interleavings(200, move || {
         replace(&fs, 0, false);
-        let id = fs.store.records().child(fs.inodes.mount_root_node(), b"key").unwrap();
-        fs.store.editor().truncate(id, 2).unwrap();
-        fs.store.tree().add_reference(id).unwrap();
+        let id = fs.store.records.child(fs.inodes.mount_root_node(), b"key").unwrap();
+        fs.store.editor.truncate(id, 2).unwrap();
+        fs.store.tree.add_reference(id).unwrap();
         let theirs = Arc::clone(&fs);
         let asker = thread::spawn(move || {
             theirs.view.attr_of(id, Caller::new(0, 0, READER.tid - 1)).unwrap().attr.size
@@ -146,7 +147,7 @@ fn in_no_order_is_an_open_inode_told_its_successors_length() {
         replace(&fs, 1, false);
         assert_eq!(asker.join().unwrap(), 2);
         close(&fs, &opened);
-        fs.store.tree().release_references(id, 1);
+        fs.store.tree.release_references(id, 1);
     });
 }
 

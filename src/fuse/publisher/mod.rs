@@ -22,7 +22,7 @@ use crate::fuse::publisher::closed::ClosedValues;
 use crate::fuse::publisher::deferred::DeferredPublications;
 use crate::fuse::takeover::gate::HandOverGate;
 use crate::store::attributes::AttributeWriter;
-use crate::store::counting::shared::SharedCounters;
+use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::editing::ValueEditor;
@@ -51,7 +51,7 @@ pub(super) struct ValuePublisher {
     records: Arc<Records>,
     disk: Arc<Disk>,
     horizon: Arc<LastSyncTracker>,
-    counters: Arc<SharedCounters>,
+    counters: Arc<Counters>,
     run_state: Arc<StartupRecoveryState>,
     store_settings: Arc<StoreSettings>,
 }
@@ -78,17 +78,17 @@ impl ValuePublisher {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            namespace: Arc::clone(store.namespace()),
-            writer: Arc::clone(store.writer()),
-            editor: Arc::clone(store.editor()),
-            attributes: Arc::clone(store.attributes()),
-            tree: Arc::clone(store.tree()),
-            records: Arc::clone(store.records()),
-            disk: Arc::clone(store.disk()),
-            horizon: Arc::clone(store.last_sync_tracker()),
-            counters: Arc::clone(store.shared_counters()),
-            run_state: Arc::clone(store.run_state()),
-            store_settings: Arc::clone(store.shared_settings()),
+            namespace: Arc::clone(&store.namespace),
+            writer: Arc::clone(&store.writer),
+            editor: Arc::clone(&store.editor),
+            attributes: Arc::clone(&store.attributes),
+            tree: Arc::clone(&store.tree),
+            records: Arc::clone(&store.records),
+            disk: Arc::clone(&store.base.disk),
+            horizon: Arc::clone(&store.base.horizon),
+            counters: Arc::clone(&store.base.counters),
+            run_state: Arc::clone(&store.base.run_state),
+            store_settings: Arc::clone(&store.base.settings),
         })
     }
 }

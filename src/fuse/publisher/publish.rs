@@ -168,7 +168,7 @@ impl ValuePublisher {
             self.cache.invalidate_listing(dir);
         }
         let mut staged = writing.staged.lock();
-        self.counters.get().abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);
+        self.counters.abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);
         staged.discard();
         let is_cached = !staged.is_published() && writing.state(|w| w.is_temporary && w.is_staged());
         writing.apply_event(if staged.is_published() { WriteEvent::Committed } else { WriteEvent::Dropped });

@@ -85,7 +85,7 @@ impl NameResolver {
         lender: &Arc<RecordLender>,
     ) -> Arc<Self> {
         Arc::new(NameResolver {
-            is_stand_in: store.disk().is_stand_in_store(),
+            is_stand_in: store.base.disk.is_stand_in_store(),
             lender: Arc::clone(lender),
             revoker: Arc::clone(revoker),
             virtual_files: Arc::clone(virtual_files),
@@ -100,13 +100,13 @@ impl NameResolver {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            attributes: Arc::clone(store.attributes()),
-            reader: Arc::clone(store.reader()),
-            hits: Arc::clone(store.hits()),
-            tree: Arc::clone(store.tree()),
-            lifetimes: Arc::clone(store.lifetimes()),
-            records: Arc::clone(store.records()),
-            disk: Arc::clone(store.disk()),
+            attributes: Arc::clone(&store.attributes),
+            reader: Arc::clone(&store.reader),
+            hits: Arc::clone(&store.hits),
+            tree: Arc::clone(&store.tree),
+            lifetimes: Arc::clone(&store.lifetimes),
+            records: Arc::clone(&store.records),
+            disk: Arc::clone(&store.base.disk),
         })
     }
 }

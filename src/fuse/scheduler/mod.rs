@@ -73,7 +73,7 @@ impl RequestScheduler {
         tickets: &Arc<EstaleRetryTracker>,
     ) -> Arc<Self> {
         Arc::new(RequestScheduler {
-            is_stand_in: store.disk().is_stand_in_store(),
+            is_stand_in: store.base.disk.is_stand_in_store(),
             tickets: Arc::clone(tickets),
             publisher: Arc::clone(publisher),
             view: Arc::clone(view),
@@ -86,11 +86,11 @@ impl RequestScheduler {
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            mover: Arc::clone(store.mover()),
-            reader: Arc::clone(store.reader()),
-            tree: Arc::clone(store.tree()),
-            records: Arc::clone(store.records()),
-            store_settings: Arc::clone(store.shared_settings()),
+            mover: Arc::clone(&store.mover),
+            reader: Arc::clone(&store.reader),
+            tree: Arc::clone(&store.tree),
+            records: Arc::clone(&store.records),
+            store_settings: Arc::clone(&store.base.settings),
         })
     }
 }

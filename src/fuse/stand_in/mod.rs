@@ -81,10 +81,10 @@ impl StandInRequestFilter {
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            stand_in_state: Arc::clone(store.stand_in_transfer()),
-            tree: Arc::clone(store.tree()),
-            records: Arc::clone(store.records()),
-            disk: Arc::clone(store.disk()),
+            stand_in_state: Arc::clone(&store.stand_in_state),
+            tree: Arc::clone(&store.tree),
+            records: Arc::clone(&store.records),
+            disk: Arc::clone(&store.base.disk),
         })
     }
 

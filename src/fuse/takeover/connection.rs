@@ -85,11 +85,6 @@ impl Connection {
         })
     }
 
-    /// Adopts a FUSE connection whose supervisor is gone. `handed` describes it, and `answer` is its reply to FUSE_INIT.
-    pub fn take_up(device: OwnedFd, handed: ConnectionInfo, answer: Vec<u8>, known: File) -> Connection {
-        Connection::inherit(device, handed, Some(answer), known)
-    }
-
     /// Like [`Connection::take_up`], but the FUSE_INIT reply `answer` is optional. Without it no daemon can take over.
     pub(crate) fn inherit(
         device: OwnedFd,

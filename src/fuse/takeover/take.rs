@@ -82,12 +82,6 @@ pub struct Takeover {
 }
 
 impl ConnectionInfo {
-    /// Clones a descriptor of the connection `kept`, and invalidates the kernel's cache. Call this before the store is
-    /// opened, so that no change in the store can leave an outdated entry in that cache.
-    pub fn take(self, kept: OwnedFd) -> Result<Takeover> {
-        self.take_over_at_mountpoint(kept, None)
-    }
-
     /// Like [`ConnectionInfo::take`]. With a `mountpoint` it also works before Linux 6.16, by invalidating inode by inode.
     pub(crate) fn take_over_at_mountpoint(
         self,

@@ -131,11 +131,11 @@ impl VirtualFiles {
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
             removals: Arc::clone(removals),
-            survivors: Arc::clone(store.survivors()),
-            tree: Arc::clone(store.tree()),
-            records: Arc::clone(store.records()),
-            disk: Arc::clone(store.disk()),
-            events: Arc::clone(store.events()),
+            survivors: Arc::clone(&store.survivors),
+            tree: Arc::clone(&store.tree),
+            records: Arc::clone(&store.records),
+            disk: Arc::clone(&store.base.disk),
+            events: Arc::clone(&store.base.events),
         })
     }
 

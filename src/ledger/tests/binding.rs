@@ -3,6 +3,7 @@
 use super::etcd_server::EtcdServer;
 use super::*;
 use crate::config::{EtcdSettings, limits};
+use crate::ledger::fleet::Presence;
 
 fn etcd(settings: &EtcdSettings) -> EtcdLedger {
     EtcdLedger::new(settings).unwrap()

@@ -22,7 +22,6 @@ use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES_XATTR;
 
 pub(crate) use crate::store::disk::user_attributes::CLIENT_PIN_XATTR;
-pub use crate::store::disk::user_attributes::copy_attributes;
 /// Changes to a file's attributes. `None` or `SetTime::Keep` leaves an attribute as it is.
 #[derive(Debug, Clone, Copy)]
 pub struct SetAttr {

@@ -9,20 +9,6 @@ use crate::store::index::NodeId;
 use crate::store::quotas::reservation::{Reservation, SpaceRequest};
 
 impl AttributeWriter {
-    /// Sets an extended attribute on the record of a linked node. Reserves space for it first, and counts
-    /// that space afterwards.
-    pub(crate) fn set_xattr_on_open_record(
-        &self,
-        id: NodeId,
-        file: &File,
-        attribute: (&str, &[u8]),
-        mode: XattrMode,
-    ) -> Result<()> {
-        let _reservation = self.reserve_space_for_xattr(id, attribute.1)?;
-        self.write_xattr_without_accounting(file, attribute, mode)?;
-        self.meter.recount(id, file)
-    }
-
     /// Reserves space and sets an extended attribute, under the key's lock so that no rename copies the record.
     pub(crate) fn lock_record_and_set_xattr(
         &self,

@@ -10,7 +10,7 @@ mod sync;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
@@ -40,7 +40,7 @@ pub(crate) struct AttributeWriter {
 
 impl AttributeWriter {
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,

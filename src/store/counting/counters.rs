@@ -1,8 +1,10 @@
 //! Counters of operations and evictions since the store was opened.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::refusals::Refusals;
+use crate::error::Shortage;
 use crate::os::Timespec;
 
 /// Why a key was evicted.
@@ -113,14 +115,22 @@ impl Counters {
         self.evictions_inline.fetch_add(u64::from(waited), Ordering::Relaxed);
     }
 
-    /// The name of each reason, with its number of evictions.
-    pub fn evictions_by_reason(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
-        Reason::WORDS.into_iter().zip(self.evictions.each_ref().map(count))
-    }
-
     /// The number of evictions, for all reasons together.
     pub fn evicted_keys(&self) -> u64 {
         self.evictions.iter().map(|n| n.load(Ordering::Relaxed)).sum()
+    }
+}
+
+/// Counts refused puts for a tenant and for its store.
+#[derive(Debug)]
+pub(in crate::store) struct RefusalCounter {
+    pub(in crate::store) store: Arc<Counters>,
+    pub(in crate::store) tenant: Arc<Counters>,
+}
+
+impl RefusalCounter {
+    pub(in crate::store) fn count(&self, cause: Shortage, is_published: bool) {
+        self.store.refusals.count(cause, is_published);
+        self.tenant.refusals.count(cause, is_published);
     }
 }

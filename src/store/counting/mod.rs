@@ -3,5 +3,4 @@
 pub mod counters;
 pub(crate) mod refusals;
 pub(crate) mod refused_loans;
-pub(crate) mod shared;
 pub(crate) mod traffic;

@@ -9,7 +9,7 @@ mod probes;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
@@ -38,7 +38,7 @@ pub(crate) struct DiskCheck {
 
 impl DiskCheck {
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         capacity: &Arc<SpaceAllocator>,
         removing: &Arc<Removing>,

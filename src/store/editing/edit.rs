@@ -21,15 +21,10 @@ use crate::store::index::NodeId;
 use crate::store::record_file::{RecordLookup, key_not_found_error};
 
 impl ValueEditor {
-    /// Opens a value to edit it in place; `None` when the key is gone. Ends with [`ValueEditor::end_edit`].
-    pub(crate) fn begin_edit(&self, id: NodeId) -> Result<Option<(Arc<File>, Attr)>> {
-        self.begin_edit_for_client(id, None, true).inspect(|_| self.outdate_checksum(id))
-    }
-
-    /// Opens a value for a client to edit in place, like [`ValueEditor::begin_edit`]. With `reads`, the open counts as a
+    /// Opens a value to edit it in place, until [`ValueEditor::end_edit`]. `None` if the key is gone. With `reads`, the open counts as a
     /// cache hit if the value is unchanged at its close. The caller must outdate [`Self::checksum_before_edit`] before
     /// a change.
-    pub(crate) fn begin_edit_for_client(
+    pub(crate) fn begin_edit(
         &self,
         id: NodeId,
         opener: Option<Opener>,

@@ -8,7 +8,7 @@ pub(super) mod unlinked;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::hits::HitCounter;
@@ -42,7 +42,7 @@ pub(crate) struct ValueEditor {
 impl ValueEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,

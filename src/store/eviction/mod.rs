@@ -19,8 +19,8 @@ mod watermarks;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreParts;
-use crate::store::counting::shared::SharedCounters;
+use crate::store::base::Base;
+use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::open_nodes::BytesByTenant;
@@ -52,7 +52,7 @@ pub(crate) struct Evictor {
     events: Arc<StoreEventChannels>,
     errors: Arc<BackgroundErrorLog>,
     sizing: Arc<SharedHitRatioEstimator>,
-    counters: Arc<SharedCounters>,
+    counters: Arc<Counters>,
     settings: Arc<StoreSettings>,
 }
 
@@ -60,7 +60,7 @@ tables!(Evictor { swap_credits, unfinished } except { lifetimes, meter, quotas, 
 
 impl Evictor {
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,

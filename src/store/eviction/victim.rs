@@ -29,8 +29,7 @@ impl Evictor {
             // A removal has closed the tenant and will delete the victim, so do not count a failed eviction.
             return evicted.map(|_| false);
         }
-        let of_store = self.counters.get();
-        let counters = [of_store.counters(), &*tenant_epoch.counters];
+        let counters = [&*self.counters, &*tenant_epoch.counters];
         if let Ok(Some(bytes)) = evicted {
             counters.iter().for_each(|counters| counters.count_evicted(reason, bytes, waited));
         } else if let Err(e) = &evicted {

@@ -38,7 +38,7 @@ impl HitCounter {
             live.map(|it| (it.home.clone(), index.traffic.traffic_of_tenant(it.home.number))).collect();
         drop(index);
         let names = live.iter().map(|(home, _)| (home.number, home.tenant.to_string())).collect();
-        let counters = self.counters.get();
+        let counters = &self.counters;
         CarriedCounts {
             since_ms: counters.since_ms.load(Ordering::Relaxed),
             store: read(&counters),
@@ -52,7 +52,7 @@ impl HitCounter {
 
     /// Call it before the daemon serves a request.
     pub(crate) fn continue_counts(&self, saved: &CarriedCounts) {
-        let counters = self.counters.get();
+        let counters = &self.counters;
         counters.since_ms.store(saved.since_ms, Ordering::Relaxed);
         write(&counters, &saved.store);
         let homes: Vec<_> =

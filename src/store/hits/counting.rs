@@ -49,7 +49,7 @@ pub(crate) enum NameCreationKind {
 impl HitCounter {
     /// Adds one to a counter of the store, and to the same counter of a tenant.
     fn increment(&self, tenant: &Counters, counter: impl Fn(&Counters) -> &AtomicU64) {
-        for counters in [self.counters.get().counters(), tenant] {
+        for counters in [&*self.counters, tenant] {
             counter(counters).fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -88,13 +88,6 @@ impl HitCounter {
         let mut index = self.index.lock();
         if let Ok(tenant) = index.linked(id).map(|node| node.tenant) {
             index.traffic.count_read(tenant, id.slot(), size_bytes);
-        }
-    }
-
-    /// Counts a miss for the tenant of a directory. A missing name in the root is a tenant, not a key, and is not counted.
-    pub(crate) fn count_miss(&self, dir: NodeId) {
-        if let Ok(tenant) = self.index.lock().tenant_of(dir) {
-            self.increment(&tenant.home.counters, |c| &c.misses);
         }
     }
 

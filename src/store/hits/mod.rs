@@ -11,8 +11,8 @@ mod sampling;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreParts;
-use crate::store::counting::shared::SharedCounters;
+use crate::store::base::Base;
+use crate::store::counters::Counters;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::quotas::Quotas;
 use crate::store::report::sizing::SharedHitRatioEstimator;
@@ -26,14 +26,14 @@ pub(crate) struct HitCounter {
     quotas: Arc<Quotas>,
     index: Arc<CheckedIndexLock>,
     sizing: Arc<SharedHitRatioEstimator>,
-    counters: Arc<SharedCounters>,
+    counters: Arc<Counters>,
     settings: Arc<StoreSettings>,
 }
 
 tables!(HitCounter { pending_hits, clients } except { quotas, index, sizing, settings });
 
 impl HitCounter {
-    pub(super) fn new(base: &SharedStoreParts, quotas: &Arc<Quotas>) -> Self {
+    pub(super) fn new(base: &Base, quotas: &Arc<Quotas>) -> Self {
         HitCounter {
             pending_hits: UndecidedHitsAndMisses::default(),
             clients: ClientThreads::default(),

@@ -7,7 +7,7 @@ pub(crate) mod ranks;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
@@ -38,7 +38,7 @@ pub(crate) struct Importer {
 impl Importer {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         removing: &Arc<Removing>,

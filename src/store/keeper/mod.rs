@@ -8,7 +8,7 @@ mod rounds;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::eviction::Evictor;
 use crate::store::index::check::CheckedIndexLock;
@@ -50,7 +50,7 @@ pub(crate) struct BackgroundKeeper {
 impl BackgroundKeeper {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,

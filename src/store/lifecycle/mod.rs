@@ -7,7 +7,7 @@ mod running;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::disk_check::DiskCheck;
 use crate::store::lifetimes::KeyLifetimes;
@@ -50,7 +50,7 @@ pub(crate) struct Lifecycle {
 impl Lifecycle {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,

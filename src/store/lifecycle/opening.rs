@@ -7,7 +7,8 @@ use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::Pending;
 use crate::os::Timespec;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
+use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::evict;
@@ -40,7 +41,7 @@ pub(in crate::store) fn mark_open_and_build_shared_parts(
     root: StoreRoot,
     settings: &StoreSettings,
     pending: &[Pending],
-) -> Result<(SharedStoreParts, StartupDiskFindings)> {
+) -> Result<(Arc<Base>, StartupDiskFindings)> {
     let attached = attach(&root, settings.attach.as_ref(), pending)?;
     let data = root.open_or_create_data_dir()?;
     let has_room = root.has_room_to_start(&data)?;
@@ -67,7 +68,7 @@ pub(in crate::store) fn mark_open_and_build_shared_parts(
     if has_room {
         root.spare.release_and_retry_if_disk_full(|| run_state.mark_store_open_on_disk(disk.data_dir()))?;
     }
-    let base = SharedStoreParts {
+    let base = Arc::new(Base {
         horizon: Arc::new(LastSyncTracker::load_from_disk(
             &disk,
             run_state.was_last_stop_unclean(),
@@ -80,10 +81,10 @@ pub(in crate::store) fn mark_open_and_build_shared_parts(
         errors: Arc::default(),
         sizing: Arc::new(SharedHitRatioEstimator::new(settings)),
         run_state: Arc::new(run_state),
-        counters: Arc::default(),
+        counters: Arc::new(Counters::starting_now()),
         settings: Arc::new(settings.clone()),
         root: Arc::new(root),
-    };
+    });
     Ok((
         base,
         StartupDiskFindings { attached, stopped_at, stop, has_room, quota, disk_bytes: space.total_bytes },

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::config::StoreSettings;
 use crate::error::Result;
 use crate::os::{self, XattrMode};
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
@@ -39,7 +39,7 @@ tables!(KeyLifetimes { ttls } except { meter, quotas, records, disk, index, sett
 
 impl KeyLifetimes {
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,

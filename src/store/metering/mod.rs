@@ -12,7 +12,7 @@ pub(super) mod verdict;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::open_writes::OpenWriteTable;
@@ -32,7 +32,7 @@ pub(crate) struct SpaceMeter {
 }
 
 impl SpaceMeter {
-    pub(super) fn new(base: &SharedStoreParts, records: &Arc<Records>, quotas: &Arc<Quotas>) -> Self {
+    pub(super) fn new(base: &Base, records: &Arc<Records>, quotas: &Arc<Quotas>) -> Self {
         SpaceMeter {
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),

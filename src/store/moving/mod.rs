@@ -13,7 +13,7 @@ mod relocation;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
@@ -37,7 +37,7 @@ pub(crate) struct RecordMover {
 
 impl RecordMover {
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         capacity: &Arc<SpaceAllocator>,

@@ -10,8 +10,8 @@ pub(super) mod rename;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreParts;
-use crate::store::counting::shared::SharedCounters;
+use crate::store::base::Base;
+use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::eviction::Evictor;
 use crate::store::hits::HitCounter;
@@ -42,13 +42,13 @@ pub(crate) struct NamespaceEditor {
     writes: Arc<OpenWriteTable>,
     sizing: Arc<SharedHitRatioEstimator>,
     run_state: Arc<StartupRecoveryState>,
-    counters: Arc<SharedCounters>,
+    counters: Arc<Counters>,
 }
 
 impl NamespaceEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,

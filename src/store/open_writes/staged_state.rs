@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use super::growth_history::{FileSizeSample, GrowthHistory, LastGrowth};
 use crate::error::{Error, Kind, Result, Shortage};
 use crate::os;
-use crate::store::counting::shared::RefusalCounter;
+use crate::store::counters::RefusalCounter;
 use crate::store::disk::allocation::Allocation;
 use crate::store::disk::headroom::{AmpleFreeSpaceToken, FreeSpaceSampleState};
 use crate::sync::{self, AtomicU8, Mutex};

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::{BytesOrDiskPercent, StoreSettings};
 use crate::error::{Error, Kind};
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::open_writes::OpenWriteTable;
@@ -47,7 +47,7 @@ tables!(Quotas { learned_sizes } except { sizes, records, disk, index, writes, e
 
 impl Quotas {
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quota: BytesOrDiskPercent,
         disk_bytes: u64,

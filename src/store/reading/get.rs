@@ -25,13 +25,8 @@ pub(crate) enum ReadFrom {
 }
 
 impl ValueReader {
-    /// Opens and validates a value for reading, and counts a use and a hit. `None` if the key is gone or has expired.
-    pub(crate) fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
-        self.open_value_to_read(id, opener, ReadFrom::PageCache)
-    }
-
     /// [`Self::open_value`] for a reader that may use O_DIRECT.
-    pub(crate) fn open_value_to_read(
+    pub(crate) fn open_value(
         &self,
         id: NodeId,
         opener: Option<Opener>,

@@ -10,7 +10,7 @@ mod verify;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::hits::HitCounter;
@@ -37,7 +37,7 @@ pub(crate) struct ValueReader {
 
 impl ValueReader {
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         lifetimes: &Arc<KeyLifetimes>,
         tree: &Arc<KeyTree>,

@@ -26,8 +26,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::os::{Handles, Pace, Timespec};
-use crate::store::base::SharedStoreParts;
-use crate::store::counting::shared::SharedCounters;
+use crate::store::base::Base;
+use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
@@ -55,7 +55,7 @@ pub(crate) struct Records {
     index: Arc<CheckedIndexLock>,
     events: Arc<StoreEventChannels>,
     errors: Arc<BackgroundErrorLog>,
-    counters: Arc<SharedCounters>,
+    counters: Arc<Counters>,
     /// Keeps the store locked for as long as a thread can change a record. It is dropped last.
     _root: Arc<StoreRoot>,
 }
@@ -64,11 +64,7 @@ tables!(Records { keys, shards, attached } except { disk, horizon, index, errors
 
 impl Records {
     /// Creates the component. `stopped_at` is the time at which the last daemon wrote the checkpoint.
-    pub(super) fn new(
-        base: &SharedStoreParts,
-        stopped_at: Timespec,
-        attached: Option<AttachedMooncakeDir>,
-    ) -> Self {
+    pub(super) fn new(base: &Base, stopped_at: Timespec, attached: Option<AttachedMooncakeDir>) -> Self {
         Records {
             keys: KeyLocks::default(),
             shards: ShardLocks::default(),

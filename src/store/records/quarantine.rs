@@ -85,7 +85,7 @@ impl Records {
             return Ok(false);
         }
         tenant_epoch.known.subtract_record(digest, attr.ino);
-        for counters in [self.counters.get().counters(), &*tenant_epoch.counters] {
+        for counters in [&*self.counters, &*tenant_epoch.counters] {
             counters.quarantined.fetch_add(1, Ordering::Relaxed);
         }
         Ok(true)

@@ -55,7 +55,7 @@ impl Removing {
             // such values together.
             if found.layout.place().is_some() || self.records.unlink_legacy_file_in_walk(attached, &found)? {
                 deleted.fetch_add(1, Ordering::Relaxed);
-                self.counters.get().removed_records.fetch_add(1, Ordering::Relaxed);
+                self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
             }
             Ok(())
         };

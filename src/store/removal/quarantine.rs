@@ -71,7 +71,7 @@ impl Removing {
                     step!("removal.aside");
                     if self.disk.quarantine().unlink(&name).map_err(|e| e.context(&path))? {
                         deleted.fetch_add(1, Ordering::Relaxed);
-                        self.counters.get().removed_records.fetch_add(1, Ordering::Relaxed);
+                        self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
                     }
                 }
                 None if scope.includes_tenant(&found_under) => {

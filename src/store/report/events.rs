@@ -42,7 +42,7 @@ pub enum Event {
         /// The node that the entry names.
         node: NodeId,
     },
-    /// A tenant accepts changes again, as after a removal, so calls that failed with [`crate::Kind::Busy`] can be retried.
+    /// A tenant accepts changes again, as after a removal, so calls that failed with [`crate::error::Kind::Busy`] can be retried.
     Opened,
 }
 

@@ -10,8 +10,8 @@ pub mod status;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreParts;
-use crate::store::counting::shared::SharedCounters;
+use crate::store::base::Base;
+use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::disk_check::DiskCheck;
 use crate::store::hits::HitCounter;
@@ -40,7 +40,7 @@ pub(crate) struct StatusReporter {
     index: Arc<CheckedIndexLock>,
     writes: Arc<OpenWriteTable>,
     errors: Arc<BackgroundErrorLog>,
-    counters: Arc<SharedCounters>,
+    counters: Arc<Counters>,
     settings: Arc<StoreSettings>,
     root: Arc<StoreRoot>,
 }
@@ -48,7 +48,7 @@ pub(crate) struct StatusReporter {
 impl StatusReporter {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,

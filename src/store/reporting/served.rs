@@ -53,11 +53,8 @@ impl StatusReporter {
         counts: &[TenantCounts],
         is_of_tenant: bool,
     ) -> HitRatioReport {
-        let puts = if is_of_tenant {
-            counts.iter().map(|counts| counts.puts).sum()
-        } else {
-            self.counters.get().puts()
-        };
+        let puts =
+            if is_of_tenant { counts.iter().map(|counts| counts.puts).sum() } else { self.counters.puts() };
         let tenants = status.tenants.iter().zip(counts);
         HitRatioReport {
             whole: HitAndPutCounts::new(status.hits, puts),

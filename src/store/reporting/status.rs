@@ -178,7 +178,7 @@ impl StatusReporter {
 
     /// A snapshot of the store's state.
     pub(crate) fn status(&self) -> StoreStatus {
-        self.status_with_counters(&[self.counters.get().counters()], &Audience::Store)
+        self.status_with_counters(&[&*self.counters], &Audience::Store)
     }
 
     /// The status with the store's usage, the tenants and errors of `audience`, and the sums of `counters`.

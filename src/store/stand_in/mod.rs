@@ -30,7 +30,7 @@ use crate::ledger::LedgerSummary;
 use crate::scope::Generation;
 use crate::store::StoreRoot;
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::disk::superseded::StoreBeingOpened;
@@ -72,7 +72,7 @@ pub(crate) struct StandInTransfer {
 impl StandInTransfer {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         lifetimes: &Arc<KeyLifetimes>,

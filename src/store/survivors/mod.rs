@@ -57,7 +57,7 @@ use hashbrown::HashMap;
 use crate::config::StoreSettings;
 use crate::error::Result;
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::editing::ValueEditor;
 use crate::store::evict::node_id::NodeId;
@@ -99,7 +99,7 @@ tables!(InheritedOpenFileTracker { by_node, listing } except { editor, attribute
 
 impl InheritedOpenFileTracker {
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
         evicting: &Arc<Evictor>,

@@ -11,7 +11,7 @@ pub mod tenant_limits;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::eviction::Evictor;
 use crate::store::index::check::CheckedIndexLock;
@@ -52,7 +52,7 @@ tables!(TenantEditor { declared, misfits } except { attributes, tree, removing, 
 impl TenantEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         lifetimes: &Arc<KeyLifetimes>,

@@ -12,7 +12,7 @@ fn kib(length: usize) -> Vec<u8> {
 #[track_caller]
 fn assert_room(bench: &Bench, room_kib: usize, refusal: Kind) {
     assert_eq!(put(bench, b"new", &kib(room_kib + 4)).unwrap_err().kind(), refusal);
-    assert_eq!(bench.counters.evicted_keys(), 0);
+    assert_eq!(bench.base.counters.evicted_keys(), 0);
     put(bench, b"new", &kib(room_kib)).unwrap();
 }
 
@@ -20,11 +20,11 @@ fn assert_room(bench: &Bench, room_kib: usize, refusal: Kind) {
 #[test]
 fn a_value_that_is_being_published_counts_only_once() {
     let bench = of_size(100);
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let store = Arc::clone(&bench);
     let (tell, told) = std::sync::mpsc::channel();
     fail::cfg_callback("publish.renamed", move || {
-        tell.send(store.index().lock().usage_against_store_quota()).unwrap()
+        tell.send(store.base.index.lock().usage_against_store_quota()).unwrap()
     })
     .unwrap();
     put(&bench, b"large", &kib(60)).unwrap();
@@ -39,7 +39,7 @@ fn an_open_edit_is_in_the_way_under_either_quota() {
         let bench = of_size(store_kib);
         bench.set_tenant_quota(&tenant("default"), Some(tenant_kib * KIB)).unwrap();
         put(&bench, b"idle", &kib(20)).unwrap();
-        let _edit = bench.begin_edit(put(&bench, b"edited", &kib(60)).unwrap()).unwrap();
+        let _edit = bench.begin_changing_edit(put(&bench, b"edited", &kib(60)).unwrap()).unwrap();
         assert_room(&bench, 40, refusal);
     }
 }
@@ -47,13 +47,14 @@ fn an_open_edit_is_in_the_way_under_either_quota() {
 #[test]
 fn a_grant_is_in_the_way_after_its_tenant_has_begun_to_evict() {
     let bench = of_size(1000);
-    let set_evict =
-        |evict| bench.change_tenant_limits(&tenant("default"), |limits| limits.evict = evict).unwrap();
+    let set_evict = |evict| {
+        bench.tenants.change_tenant_limits(&tenant("default"), |limits| limits.evict = evict).unwrap()
+    };
     put(&bench, b"idle", &kib(20)).unwrap();
     bench.set_tenant_quota(&tenant("default"), Some(100 * KIB)).unwrap();
     set_evict(TenantEviction::Never);
     let open = stage(&bench, default_dir(&bench), b"open", b"").unwrap();
-    bench.grant(open.node(), open.file(), 56 * KIB).unwrap();
+    bench.capacity.grant_space_up_to_offset(open.node(), open.file(), 56 * KIB).unwrap();
     set_evict(TenantEviction::Auto);
     assert_room(&bench, 40, Kind::TenantQuota);
 }
@@ -73,9 +74,9 @@ fn a_key_that_reaches_into_a_reserve_is_in_the_way_as_a_whole() {
 #[test]
 fn the_directory_of_a_pinned_key_is_in_the_way() {
     let bench = of_size(100);
-    let dir = bench.make_dir(default_dir(&bench), &[b'd'; 2000], owner()).unwrap();
-    bench.set_pinned(put_in(&bench, dir, b"pinned", &kib(40)).unwrap(), true).unwrap();
-    let room_kib = 100 - bench.usage(None).0 / KIB;
+    let dir = bench.namespace.make_dir(default_dir(&bench), &[b'd'; 2000], owner()).unwrap();
+    bench.attributes.set_pinned(put_in(&bench, dir, b"pinned", &kib(40)).unwrap(), true).unwrap();
+    let room_kib = 100 - bench.quotas.usage(None).0 / KIB;
     put(&bench, b"idle", &kib(20)).unwrap();
     assert_room(&bench, room_kib as usize, Kind::NoSpace);
 }
@@ -85,13 +86,14 @@ fn the_directory_of_a_pinned_key_is_in_the_way() {
 fn a_put_waits_for_the_release_of_a_closed_value() {
     for (quota_kib, max_keys) in [(200, None), (1000, Some(2))] {
         let bench = super::room::with_limits(quota_kib, max_keys, crate::config::PolicyName::Lru);
-        bench.set_pinned(put(&bench, b"pinned", &kib(100)).unwrap(), true).unwrap();
+        bench.attributes.set_pinned(put(&bench, b"pinned", &kib(100)).unwrap(), true).unwrap();
         let mut closed = stage(&bench, default_dir(&bench), b"closed", &kib(60)).unwrap();
         let mut next = stage(&bench, default_dir(&bench), b"next", &kib(60)).unwrap();
-        bench.publish(&mut closed, true).unwrap();
+        bench.writer.publish(&mut closed, true).unwrap();
         let store = Arc::clone(&bench);
-        fail::cfg_callback("reserve.pause", move || store.end_writing(&closed).unwrap()).unwrap();
-        let published = bench.publish(&mut next, false);
+        fail::cfg_callback("reserve.pause", move || store.writer.end_edit_of_published(&closed).unwrap())
+            .unwrap();
+        let published = bench.writer.publish(&mut next, false);
         fail::remove("reserve.pause");
         published.unwrap();
         assert_eq!(names(&bench), ["pinned", "next"]);
@@ -126,7 +128,7 @@ fn small_puts_neither_take_the_room_of_a_large_one_nor_wait_for_it() {
         let published = put(&bench, b"large", &kib(128));
         fail::remove("evict.record");
         published.unwrap();
-        assert_eq!((victims.load(Ordering::Relaxed), bench.counters.evicted_keys()), (8, 16));
+        assert_eq!((victims.load(Ordering::Relaxed), bench.base.counters.evicted_keys()), (8, 16));
         bench.sound();
     }
 }
@@ -145,7 +147,7 @@ fn a_put_lets_a_later_overwrite_go_first_if_it_needs_the_room_of_the_old_value()
         started.get_or_init(|| {
             let writer = Arc::clone(&store);
             let thread = std::thread::spawn(move || put(&writer, b"old", &kib(4)).map(drop));
-            while store.index().lock().waiting.positions_of_overwrites(None).next().is_none() {
+            while store.base.index.lock().waiting.positions_of_overwrites(None).next().is_none() {
                 std::thread::yield_now();
             }
             thread
@@ -157,7 +159,7 @@ fn a_put_lets_a_later_overwrite_go_first_if_it_needs_the_room_of_the_old_value()
     let thread = Arc::into_inner(overwrite).and_then(std::sync::OnceLock::into_inner).unwrap();
     thread.join().unwrap().unwrap();
     published.unwrap();
-    assert_eq!(bench.usage(None).0, 84 * KIB);
+    assert_eq!(bench.quotas.usage(None).0, 84 * KIB);
 }
 
 #[cfg(feature = "failpoints")]
@@ -166,10 +168,10 @@ fn a_put_outlasts_an_earlier_one_that_fails() {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     let bench = of_size(100);
-    let tenant_epoch = bench.records().tenant_epoch(&Tenant::default_tenant()).unwrap();
+    let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
     let needs =
         crate::store::quotas::reservation::SpaceRequest { bytes: 60 * KIB, key: true, is_content: true };
-    let _never_published = bench.space_allocator().reserve(&tenant_epoch, needs, None).unwrap();
+    let _never_published = bench.capacity.reserve(&tenant_epoch, needs, None).unwrap();
     let pauses = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&pauses);
     // Stall the large put in its first pause until the small put has paused twice, so the small put's timeout starts first.

@@ -13,8 +13,8 @@ use crate::format::legacy::{self, FSDIR};
 use crate::os::{RenameHow, SetTime};
 use crate::scope::{Mode, Scope};
 use crate::store::SetAttr;
-use crate::store::legacy::Layout;
 use crate::store::mooncake::attach::AttachedStatus;
+use crate::store::mooncake::entry::Layout;
 
 /// Returns store settings that attach the Mooncake directory `dir`, with the tenant rules in `map`.
 pub(super) fn attaching(dir: &Path, map: &[&str]) -> StoreSettings {
@@ -24,7 +24,7 @@ pub(super) fn attaching(dir: &Path, map: &[&str]) -> StoreSettings {
 }
 
 pub(super) fn status(store: &Arc<Store>) -> AttachedStatus {
-    store.status().attached.unwrap()
+    store.reporter.status().attached.unwrap()
 }
 
 /// Regular files below a directory, with their allocated bytes.
@@ -61,11 +61,11 @@ pub(super) fn written() -> Written {
 }
 
 pub(super) fn id_of(store: &Store, name: &str, k: &[u8]) -> NodeId {
-    store.find_key(&tenant(name), &key(k)).unwrap().unwrap()
+    store.records.find_key(&tenant(name), &key(k)).unwrap().unwrap()
 }
 
 pub(super) fn get_of(store: &Store, name: &str, k: &[u8]) -> Option<Vec<u8>> {
-    let id = store.find_key(&tenant(name), &key(k)).ok()??;
+    let id = store.records.find_key(&tenant(name), &key(k)).ok()??;
     read(store, id)
 }
 
@@ -94,7 +94,7 @@ fn what_the_real_program_wrote_is_served_in_place() {
             assert_eq!(value, None);
         }
     }
-    assert_eq!((served, status(&bench).records, bench.usage(None).1), (26, 26, 26));
+    assert_eq!((served, status(&bench).records, bench.quotas.usage(None).1), (26, 26, 26));
     sound_with(&bench, &before);
     assert_eq!(files(&at.join(FSDIR)), before, "reading leaves everything as it was");
 }
@@ -107,9 +107,9 @@ fn two_keys_of_one_path_are_two_keys() {
     assert_eq!(get(&bench, b"c::::/_"), None, "the file is of another key");
     // `c::::/_` maps to the same Mooncake file name as `c__:___`. Writing the first key must not delete the second key's
     // file.
-    let dir = bench.place_of_key(&tenant("default"), &key(b"c::::"));
+    let dir = bench.tree.parent_and_name_of_key(&tenant("default"), &key(b"c::::"));
     assert!(dir.is_ok());
-    let sub = bench.make_dir(default_dir(&bench), b"c::::", owner()).unwrap();
+    let sub = bench.namespace.make_dir(default_dir(&bench), b"c::::", owner()).unwrap();
     put_in(&bench, sub, b"_", b"VALUE-0").unwrap();
     assert_eq!(get(&bench, b"c__:___").unwrap(), b"VALUE-1");
     assert_eq!(get(&bench, b"c::::/_").unwrap(), b"VALUE-0");
@@ -121,7 +121,7 @@ fn a_replacement_retires_the_legacy_file() {
     for durability in [Durability::Rename, Durability::Fsync] {
         let dir = written();
         let mut bench = Bench::new(StoreSettings { durability, ..attaching(dir.path(), &[]) });
-        let at = bench.tenant_node(&tenant("a")).unwrap();
+        let at = bench.tree.tenant_node(&tenant("a")).unwrap();
         let old = id_of(&bench, "a", b"one");
         put_in(&bench, at, b"one", b"second").unwrap();
         assert!(!dir.at(&Layout::Legacy.path(&storage_key(b"a\0one")).unwrap()).exists());
@@ -149,18 +149,22 @@ fn changes_in_place_copy_the_value_up_first() {
         (
             "append",
             |s, id| {
-                let (mut file, _) = s.begin_edit(id).unwrap().unwrap();
+                let (mut file, _) = s.begin_changing_edit(id).unwrap().unwrap();
                 file.seek(std::io::SeekFrom::End(0)).unwrap();
                 file.write_all(b"+").unwrap();
-                s.end_edit(id, &file).unwrap();
+                s.editor.end_edit(id, &file).unwrap();
             },
             b"first+",
         ),
-        ("truncate", |s, id| s.truncate(id, 2).unwrap(), b"fi"),
-        ("mode", |s, id| s.set_attr(id, &mode(0o600)).unwrap(), b"first"),
-        ("pin", |s, id| s.set_pinned(id, true).unwrap(), b"first"),
-        ("migrate", |s, id| s.migrate(id).unwrap(), b"first"),
-        ("twice", |s, id| [(); 2].iter().for_each(|()| s.migrate(id).unwrap()), b"first"),
+        ("truncate", |s, id| s.editor.truncate(id, 2).unwrap(), b"fi"),
+        ("mode", |s, id| s.attributes.set_attr(id, &mode(0o600)).unwrap(), b"first"),
+        ("pin", |s, id| s.attributes.set_pinned(id, true).unwrap(), b"first"),
+        ("migrate", |s, id| s.mover.copy_mooncake_value_into_store(id).unwrap(), b"first"),
+        (
+            "twice",
+            |s, id| [(); 2].iter().for_each(|()| s.mover.copy_mooncake_value_into_store(id).unwrap()),
+            b"first",
+        ),
     ];
     for (what, change, expected) in changes {
         let dir = written();
@@ -168,12 +172,12 @@ fn changes_in_place_copy_the_value_up_first() {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         let mut bench = Bench::new(attaching(dir.path(), &[]));
         let id = id_of(&bench, "a", b"one");
-        let before = bench.attr(id).unwrap().unwrap().attr;
+        let before = bench.tree.attr(id).unwrap().unwrap().attr;
         assert_eq!(before.size_bytes, 5);
         change(&bench, id);
         assert_eq!(id_of(&bench, "a", b"one"), id, "{what}: it is the same node");
         assert!(!path.exists(), "{what}: the legacy file is retired");
-        let after = bench.attr(id).unwrap().unwrap().attr;
+        let after = bench.tree.attr(id).unwrap().unwrap().attr;
         assert_eq!(after.mode & 0o777, if what == "mode" { 0o600 } else { 0o640 }, "{what}");
         if expected == b"first" {
             assert_eq!((after.mtime, after.uid), (before.mtime, before.uid), "{what}");
@@ -185,7 +189,7 @@ fn changes_in_place_copy_the_value_up_first() {
             sound_with(&bench, &files(dir.path()));
             bench.reopen();
         }
-        assert_eq!(bench.is_pinned(id_of(&bench, "a", b"one")), what == "pin");
+        assert_eq!(bench.records.is_pinned(id_of(&bench, "a", b"one")), what == "pin");
     }
 }
 
@@ -200,8 +204,8 @@ fn a_renamed_directory_takes_its_attached_values_along() {
     {
         let dir = written();
         let mut bench = Bench::new(attaching(dir.path(), &[]));
-        let at = bench.tenant_node(&tenant("a")).unwrap();
-        bench.rename((at, b"sub"), (at, to.as_bytes()), how).unwrap();
+        let at = bench.tree.tenant_node(&tenant("a")).unwrap();
+        bench.namespace.rename((at, b"sub"), (at, to.as_bytes()), how, None).unwrap();
         for _ in 0..2 {
             assert_eq!(get_of(&bench, "a", format!("{to}/two").as_bytes()).unwrap(), [7; 10_000]);
             assert_eq!(get_of(&bench, "a", b"sub/two"), None);
@@ -218,9 +222,9 @@ fn renames_move_records_and_retire_both_names() {
         let dir = written();
         dir.record(Layout::Legacy, b"a\0three", b"third");
         let mut bench = Bench::new(attaching(dir.path(), &[]));
-        let at = bench.tenant_node(&tenant("a")).unwrap();
+        let at = bench.tree.tenant_node(&tenant("a")).unwrap();
         let target: &[u8] = if how == RenameHow::NoReplace { b"new" } else { b"three" };
-        bench.rename((at, b"one"), (at, target), how).unwrap();
+        bench.namespace.rename((at, b"one"), (at, target), how, None).unwrap();
         for _ in 0..2 {
             assert_eq!(get_of(&bench, "a", target).unwrap(), b"first");
             let old = get_of(&bench, "a", b"one");
@@ -247,8 +251,8 @@ fn unlinking_takes_every_copy() {
         dir.record(layout, k, b"value of k");
     }
     let mut bench = Bench::new(attaching(dir.path(), &[]));
-    assert_eq!(bench.usage(Some(&tenant("default"))).1, 1, "counted once");
-    bench.unlink(default_dir(&bench), b"k").unwrap();
+    assert_eq!(bench.quotas.usage(Some(&tenant("default"))).1, 1, "counted once");
+    bench.namespace.unlink(default_dir(&bench), b"k").unwrap();
     assert_eq!(files(dir.path()).len(), 3);
     sound_with(&bench, &files(dir.path()));
     bench.reopen();
@@ -273,7 +277,10 @@ fn duplicates_count_once_in_either_order() {
             let bench = Bench::new(attaching(dir.path(), &[]));
             let (name, k) = if n == 3 { ("q", &b"x"[..]) } else { ("default", &storage[8..]) };
             assert_eq!(get_of(&bench, name, k).unwrap(), b"new");
-            assert_eq!((bench.usage(None).1, status(&bench).records, status(&bench).shadows), (1, 1, 0));
+            assert_eq!(
+                (bench.quotas.usage(None).1, status(&bench).records, status(&bench).shadows),
+                (1, 1, 0)
+            );
             assert_eq!(files(dir.path()).len(), 1, "the legacy copy was retired");
             sound_with(&bench, &files(dir.path()));
         }
@@ -287,7 +294,7 @@ fn an_older_spelling_stays_behind_its_key_and_is_counted() {
     dir.record(Layout::Legacy, b"k", &[1; 9000]);
     let mut bench = Bench::new(attaching(dir.path(), &[]));
     let now = status(&bench);
-    assert_eq!((now.records, now.shadows, bench.usage(None).1), (1, 1, 1));
+    assert_eq!((now.records, now.shadows, bench.quotas.usage(None).1), (1, 1, 1));
     sound_with(&bench, &files(dir.path()));
     assert_eq!(get(&bench, b"k").unwrap(), b"new");
     put(&bench, b"k", b"newer").unwrap();
@@ -305,7 +312,7 @@ fn a_start_retires_what_has_a_record() {
     let mut bench = Bench::new(StoreSettings::default());
     let a = bench.make_own_tenant(b"a", 0o755).unwrap();
     put_in(&bench, a, b"one", b"newer").unwrap();
-    bench.make_symlink(a, b"link", b"one", owner()).unwrap();
+    bench.namespace.make_symlink(a, b"link", b"one", owner()).unwrap();
     dir.record(Layout::Legacy, b"a\0link", b"older than the link");
     bench.settings = attaching(dir.path(), &[]);
     bench.close_and_reopen();
@@ -334,7 +341,7 @@ fn odd_entries_are_left_alone_and_counted() {
     assert_eq!(files(dir.path()), before);
     assert_eq!(get_of(&bench, "a", b"other"), None);
     assert_eq!(get_of(&bench, "a", b"another"), None);
-    let refused = bench.prove_ownership(&Scope::Tenant(tenant("a"))).unwrap_err();
+    let refused = bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap_err();
     assert_eq!(refused.kind(), Kind::UnprovenOwnership);
     assert!(refused.to_string().contains(FSDIR), "{refused}");
     assert_eq!(files(dir.path()), before);
@@ -346,15 +353,15 @@ fn a_name_that_is_no_tenant_is_mapped_or_left_alone() {
     dir.record(Layout::Legacy, b"team:1\0k", b"mapped");
     let mut bench = Bench::new(attaching(dir.path(), &[]));
     assert_eq!((status(&bench).records, status(&bench).rejected), (3, 1));
-    let refused = bench.prove_ownership(&Scope::Tenant(tenant("a"))).unwrap_err();
+    let refused = bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap_err();
     assert_eq!(refused.kind(), Kind::UnprovenOwnership);
     bench.settings = attaching(dir.path(), &["team:1=team-1"]);
     bench.reopen();
     assert_eq!(get_of(&bench, "team-1", b"k").unwrap(), b"mapped");
     assert_eq!(status(&bench).rejected, 0);
-    bench.prove_ownership(&Scope::Tenant(tenant("a"))).unwrap();
+    bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap();
     // Migration uses the mapped tenant, both for the new record and to delete the legacy file.
-    bench.migrate(id_of(&bench, "team-1", b"k")).unwrap();
+    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "team-1", b"k")).unwrap();
     assert_eq!(files(dir.path()).len(), 3);
     sound_with(&bench, &files(dir.path()));
 }
@@ -362,9 +369,9 @@ fn a_name_that_is_no_tenant_is_mapped_or_left_alone() {
 /// Runs a whole removal: proves that the files are the tenants' own, removes them, and lets the tenants write again.
 #[track_caller]
 pub(super) fn remove(store: &Arc<Store>, removal: &Pending) {
-    store.prove_ownership(&removal.scope).unwrap();
-    store.remove(removal).unwrap();
-    store.open_scope(&removal.scope, removal.generation).unwrap();
+    store.removing.prove_scope_ownership(&removal.scope).unwrap();
+    store.removing.remove(removal).unwrap();
+    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 #[test]
@@ -374,7 +381,7 @@ fn a_tenants_removal_takes_its_legacy_files_and_no_others() {
         let at = dir.path().join("mooncake-real/two-tenants");
         let mut bench = Bench::new(attaching(&at, &[]));
         assert_eq!(get_of(&bench, "tenantA", b"shared/key").unwrap(), b"from-A");
-        let a_node = bench.tenant_node(&tenant("tenantA")).unwrap();
+        let a_node = bench.tree.tenant_node(&tenant("tenantA")).unwrap();
         put_in(&bench, a_node, b"mine", b"record").unwrap();
         let b = status_of(&bench, "tenantB");
         remove(&bench, &Pending { mode, ..of_tenant("tenantA", 1) });
@@ -385,13 +392,13 @@ fn a_tenants_removal_takes_its_legacy_files_and_no_others() {
             assert_eq!(get_of(&bench, "tenantB", b"shared/key").unwrap(), b"from-B");
             assert_eq!(get_of(&bench, "tenantB", b"only-b").unwrap(), b"B-data");
             assert_eq!(files(&at).len(), 2);
-            assert_eq!(bench.check(), [""; 0]);
-            bench.collect_trash().unwrap();
+            assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
+            bench.removing.empty_trash().unwrap();
             sound_with(&bench, &files(&at));
             bench.reopen();
         }
         // A value written after the removal is a normal record, and survives a restart.
-        let a_node = bench.tenant_node(&tenant("tenantA")).unwrap();
+        let a_node = bench.tree.tenant_node(&tenant("tenantA")).unwrap();
         put_in(&bench, a_node, b"only-a", b"again").unwrap();
         bench.reopen();
         assert_eq!(get_of(&bench, "tenantA", b"only-a").unwrap(), b"again");
@@ -406,7 +413,7 @@ fn a_global_removal_takes_every_tenants_legacy_files_and_leaves_the_rest() {
     let mut bench = Bench::new(attaching(dir.path(), &[]));
     remove(&bench, &global(1));
     assert_eq!(files(dir.path()).len(), 2);
-    assert_eq!((bench.usage(None).0, bench.usage(None).1), (0, 0));
+    assert_eq!((bench.quotas.usage(None).0, bench.quotas.usage(None).1), (0, 0));
     bench.reopen();
     assert_eq!((of(&bench, "a"), of(&bench, "b")), (vec![], vec![]));
     sound_with(&bench, &[]);
@@ -425,8 +432,8 @@ fn a_pending_removal_is_not_recovered_and_takes_the_files_afterwards() {
     assert_eq!((status_of(&store, "a").1, status_of(&store, "a").2), ("removing", 2));
     assert_eq!(status_of(&store, "a").3, bytes);
     sound_with(&store, &files(dir.path()));
-    store.remove(&removal).unwrap();
-    store.open_scope(&removal.scope, removal.generation).unwrap();
+    store.removing.remove(&removal).unwrap();
+    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
     assert_eq!(files(dir.path()).len(), 1);
     assert_eq!(get_of(&store, "b", b"one").unwrap(), b"of b");
     sound_with(&store, &files(dir.path()));
@@ -510,14 +517,14 @@ fn a_tight_quota_rolls_a_migration_back() {
     let settings = StoreSettings { quota: quota(64 << 10), ..attaching(dir.path(), &[]) };
     let bench = Bench::new(settings);
     let id = id_of(&bench, "default", b"big");
-    assert_eq!(bench.begin_edit(id).unwrap_err().kind(), Kind::NoSpace);
-    assert_eq!(bench.set_attr(id, &mode(0o600)).unwrap_err().kind(), Kind::NoSpace);
+    assert_eq!(bench.begin_changing_edit(id).unwrap_err().kind(), Kind::NoSpace);
+    assert_eq!(bench.attributes.set_attr(id, &mode(0o600)).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(put(&bench, b"big", &[2; 40_000]).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(files(dir.path()), before);
     assert_eq!(get(&bench, b"big").unwrap(), [1; 40_000]);
     sound_with(&bench, &before);
-    bench.set_quota_bytes(256 << 10).unwrap();
-    bench.truncate(id, 5).unwrap();
+    bench.tenants.set_quota_bytes(256 << 10).unwrap();
+    bench.editor.truncate(id, 5).unwrap();
     assert_eq!(get(&bench, b"big").unwrap(), [1; 5]);
     sound_with(&bench, &[]);
 }
@@ -534,18 +541,18 @@ fn eviction_takes_legacy_values_in_order() {
             StoreSettings { quota: quota(1 << 20), policy: PolicyName::Fifo, ..attaching(dir.path(), &[]) };
         let bench = Bench::new(settings);
         let order: Vec<Vec<u8>> = {
-            let index = bench.index().lock();
+            let index = bench.base.index.lock();
             index.order.all().iter().map(|(s, _)| index.at(*s).name.to_vec()).collect()
         };
         if migrated {
             // Migrate the oldest key last, so that it would become the newest if a migration lost its eviction position.
             for name in order.iter().rev() {
-                bench.migrate(id_of(&bench, "default", name)).unwrap();
+                bench.mover.copy_mooncake_value_into_store(id_of(&bench, "default", name)).unwrap();
             }
             assert!(files(dir.path()).is_empty());
         }
-        let (used, _, _) = bench.usage(None);
-        bench.evictor().evict_down_to(used - 1);
+        let (used, _, _) = bench.quotas.usage(None);
+        bench.evicting.evict_down_to(used - 1);
         assert_eq!(get(&bench, &order[0]), None, "first in, first out");
         assert!(order[1..].iter().all(|name| get(&bench, name).is_some()));
         sound_with(&bench, &files(dir.path()));
@@ -559,14 +566,14 @@ fn nothing_of_a_running_transaction_is_evicted() {
     let dir = written();
     let bench = Bench::new(attaching(dir.path(), &[]));
     let id = id_of(&bench, "a", b"one");
-    let running = bench.records().protect_from_eviction(Some(id));
-    bench.evict_to_percent(1);
-    bench.evictor().evict_down_to(0);
+    let running = bench.records.protect_from_eviction(Some(id));
+    bench.evicting.evict_to_percent(1);
+    bench.evicting.evict_down_to(0);
     assert_eq!(get_of(&bench, "a", b"one").unwrap(), b"first");
-    assert_eq!(bench.usage(None).1, 1);
+    assert_eq!(bench.quotas.usage(None).1, 1);
     drop(running);
-    bench.evictor().evict_down_to(0);
-    assert_eq!(bench.usage(None).1, 0);
+    bench.evicting.evict_down_to(0);
+    assert_eq!(bench.quotas.usage(None).1, 0);
     assert!(files(dir.path()).is_empty());
 }
 
@@ -580,7 +587,7 @@ fn a_file_that_vanishes_or_changes_is_a_miss() {
     fs::remove_file(dir.at(&Layout::Legacy.path(&storage_key(b"a\0sub/two")).unwrap())).unwrap();
     assert_eq!(get_of(&bench, "a", b"sub/two"), None);
     assert!(one.exists(), "what is no record of the key is left alone");
-    assert_eq!(bench.check(), [""; 0]);
+    assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
     assert_eq!(status(&bench).records, 1);
 }
 
@@ -589,8 +596,8 @@ fn a_file_that_vanishes_or_changes_is_a_miss() {
 fn no_checkpoint_tells_of_an_attached_directory() {
     let dir = written();
     let mut bench = Bench::new(attaching(dir.path(), &[]));
-    bench.migrate(id_of(&bench, "a", b"one")).unwrap();
-    bench.close().unwrap();
+    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "a", b"one")).unwrap();
+    bench.lifecycle.close().unwrap();
     assert!(!bench.root().join("checkpoint").exists());
     bench.settings = StoreSettings::default();
     bench.reopen();

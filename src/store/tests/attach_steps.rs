@@ -13,7 +13,7 @@ use super::removal::{global, of, of_tenant};
 use super::*;
 use crate::config::Durability;
 use crate::format::legacy::StorageKey;
-use crate::store::legacy::Layout;
+use crate::store::mooncake::entry::Layout;
 
 struct Rig {
     bench: Bench,
@@ -35,9 +35,9 @@ const BETWEEN: [&str; 3] = ["migrate.renamed", "retire.begin", "retire.unlink"];
 
 fn append(store: &Store, value: &[u8]) -> Result<()> {
     let id = id_of(store, "a", b"one");
-    let (file, attr) = store.begin_edit(id)?.unwrap();
+    let (file, attr) = store.begin_changing_edit(id)?.unwrap();
     std::os::unix::fs::FileExt::write_all_at(&*file, value, attr.size_bytes).unwrap();
-    store.end_edit(id, &file)
+    store.editor.end_edit(id, &file)
 }
 
 /// If a migration fails before its rename, the legacy file remains the only copy of the value, and staging is left
@@ -75,24 +75,27 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
             Some(b"first+")
         }),
         ("rewrite", |r| {
-            let at = r.bench.tenant_node(&tenant("a")).unwrap();
+            let at = r.bench.tree.tenant_node(&tenant("a")).unwrap();
             put_in(&r.bench, at, b"one", b"third").unwrap();
             Some(b"third")
         }),
         ("unlink", |r| {
-            let at = r.bench.tenant_node(&tenant("a")).unwrap();
-            r.bench.unlink(at, b"one").unwrap();
+            let at = r.bench.tree.tenant_node(&tenant("a")).unwrap();
+            r.bench.namespace.unlink(at, b"one").unwrap();
             None
         }),
         ("rename", |r| {
-            let at = r.bench.tenant_node(&tenant("a")).unwrap();
-            r.bench.rename((at, b"one"), (at, b"elsewhere"), crate::os::RenameHow::Replace).unwrap();
+            let at = r.bench.tree.tenant_node(&tenant("a")).unwrap();
+            r.bench
+                .namespace
+                .rename((at, b"one"), (at, b"elsewhere"), crate::os::RenameHow::Replace, None)
+                .unwrap();
             assert_eq!(get_of(&r.bench, "a", b"elsewhere").unwrap(), b"first+");
             None
         }),
         ("eviction", |r| {
-            r.bench.evictor().evict_down_to(0);
-            assert_eq!(r.bench.usage(None), (0, 0, r.bench.quota_bytes()));
+            r.bench.evicting.evict_down_to(0);
+            assert_eq!(r.bench.quotas.usage(None), (0, 0, r.bench.quotas.quota_bytes()));
             None
         }),
     ];
@@ -108,7 +111,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
             } else {
                 edited.expect("the record counts, whatever becomes of the file");
                 assert_eq!(status(&rig.bench).failed_retirements, 1);
-                assert!(rig.bench.status().last_error.unwrap().contains(step));
+                assert!(rig.bench.reporter.status().last_error.unwrap().contains(step));
             }
             assert_eq!(files(rig.dir.path()), before, "{step}");
             assert_eq!(get_of(&rig.bench, "a", b"one").unwrap(), b"first+", "{step}");
@@ -117,10 +120,10 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
             if step == "retire.unlink" {
                 // Unlinking the key must fail while its legacy file cannot be deleted, because the older legacy value
                 // would reappear.
-                let at = rig.bench.tenant_node(&tenant("a")).unwrap();
-                rig.bench.unlink(at, b"one").unwrap_err();
+                let at = rig.bench.tree.tenant_node(&tenant("a")).unwrap();
+                rig.bench.namespace.unlink(at, b"one").unwrap_err();
                 rig.bench
-                    .evictor()
+                    .evicting
                     .evict(id_of(&rig.bench, "a", b"one"), crate::store::counters::Reason::Command)
                     .unwrap_err();
                 assert_eq!(get_of(&rig.bench, "a", b"one").unwrap(), b"first+");
@@ -152,7 +155,7 @@ fn a_replacement_that_fails_leaves_the_old_value_or_the_new_one() {
         let mut rig = rig(Durability::Rename);
         let before = files(rig.dir.path());
         fail::cfg(step, "return").unwrap();
-        let at = rig.bench.tenant_node(&tenant("a")).unwrap();
+        let at = rig.bench.tree.tenant_node(&tenant("a")).unwrap();
         assert_eq!(put_in(&rig.bench, at, b"one", b"second").is_ok(), step == "retire.unlink", "{step}");
         assert_eq!(get_of(&rig.bench, "a", b"one").unwrap(), expected, "{step}");
         assert_eq!(files(rig.dir.path()), before, "{step}");
@@ -213,7 +216,7 @@ fn a_crash_at_any_step_of_a_migration_leaves_one_value_and_no_rest() {
         for durability in DURABILITIES {
             let rig = rig(durability);
             let dir = crashed_at(&rig, step, |store| {
-                store.migrate(id_of(store, "a", b"one")).unwrap();
+                store.mover.copy_mooncake_value_into_store(id_of(store, "a", b"one")).unwrap();
             });
             let moved = !BEFORE.contains(&step);
             let store = open_crashed(&dir, &[]);
@@ -232,10 +235,10 @@ fn a_crash_at_any_step_of_a_migration_leaves_one_value_and_no_rest() {
 #[test]
 fn eviction_leaves_the_pair_of_a_running_transaction() {
     let replace: fn(&Arc<Store>) = |s| {
-        let at = s.tenant_node(&tenant("a")).unwrap();
+        let at = s.tree.tenant_node(&tenant("a")).unwrap();
         put_in(s, at, b"one", b"second").unwrap();
     };
-    let migrate: fn(&Arc<Store>) = |s| s.migrate(id_of(s, "a", b"one")).unwrap();
+    let migrate: fn(&Arc<Store>) = |s| s.mover.copy_mooncake_value_into_store(id_of(s, "a", b"one")).unwrap();
     for (step, run) in [("publish.sync", replace), ("migrate.reserve", migrate)] {
         let rig = rig(Durability::Fsync);
         let path = Layout::Legacy.path(&StorageKey::new(&b"a\0one"[..]).unwrap()).unwrap();
@@ -245,7 +248,7 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
         let evict = {
             let met = Arc::clone(&met);
             move || {
-                store.evictor().evict_down_to(0);
+                store.evicting.evict_down_to(0);
                 met.store(1 + usize::from(path.exists()), Ordering::SeqCst);
             }
         };
@@ -253,7 +256,7 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
         run(&rig.bench);
         fail::remove(step);
         assert_eq!(met.load(Ordering::SeqCst), 2, "{step}: the legacy file was evicted");
-        assert_eq!(rig.bench.usage(None).1, 1, "{step}: everything else went");
+        assert_eq!(rig.bench.quotas.usage(None).1, 1, "{step}: everything else went");
         assert!(get_of(&rig.bench, "a", b"one").is_some(), "{step}");
         sound_with(&rig.bench, &files(rig.dir.path()));
     }
@@ -262,15 +265,15 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
 /// If a key has several legacy files, the one that is served is deleted last, so a crash midway exposes no older value.
 #[test]
 fn a_crash_in_an_unlink_brings_no_older_copy_up() {
-    let remove: fn(&Store) = |s| s.unlink(default_dir(s), b"k").unwrap();
+    let remove: fn(&Store) = |s| s.namespace.unlink(default_dir(s), b"k").unwrap();
     let evict: fn(&Store) = |s| {
-        s.evictor().evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
+        s.evicting.evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
     };
     let replace_and_evict: fn(&Store) = |s| {
         fail::cfg("retire.begin", "return").unwrap();
-        s.migrate(id_of(s, "default", b"k")).unwrap();
+        s.mover.copy_mooncake_value_into_store(id_of(s, "default", b"k")).unwrap();
         fail::remove("retire.begin");
-        s.evictor().evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
+        s.evicting.evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
     };
     for (what, run) in [("unlink", remove), ("evict", evict), ("replace and evict", replace_and_evict)] {
         for times_before in 0..2 {
@@ -305,11 +308,11 @@ fn a_crash_in_a_removal_brings_no_legacy_value_back() {
     for removal in [of_tenant("a", 1), global(1)] {
         for step in steps {
             let rig = rig(Durability::Rename);
-            let dir = crashed_at(&rig, step, |store| store.remove(&removal).unwrap());
+            let dir = crashed_at(&rig, step, |store| store.removing.remove(&removal).unwrap());
             let store = open_crashed(&dir, std::slice::from_ref(&removal));
             assert_eq!(of(&store, "a"), [b""; 0], "{step}");
-            store.remove(&removal).unwrap();
-            store.open_scope(&removal.scope, removal.generation).unwrap();
+            store.removing.remove(&removal).unwrap();
+            store.removing.open_scope(&removal.scope, removal.generation).unwrap();
             let left = files(&dir.path().join("legacy"));
             assert_eq!(left.len(), usize::from(removal == of_tenant("a", 1)), "{step}");
             sound_with(&store, &left);
@@ -331,16 +334,16 @@ fn a_removal_that_cannot_unlink_a_legacy_file_acknowledges_nothing() {
         let removal = of_tenant("a", 1);
         let counted = super::removal::status_of(&rig.bench, "a");
         fail::cfg(step, "return").unwrap();
-        let e = rig.bench.remove(&removal).expect_err(step);
+        let e = rig.bench.removing.remove(&removal).expect_err(step);
         assert!(e.to_string().contains(step) && e.to_string().contains("file_per_key_dir"), "{step}: {e}");
-        rig.bench.note_removal_failed(&removal.scope, removal.generation, &e);
+        rig.bench.removing.note_removal_failed(&removal.scope, removal.generation, &e);
         let now = super::removal::status_of(&rig.bench, "a");
         assert_eq!((now.1, now.2, now.3), ("failed", counted.2, counted.3), "{step}");
         assert!(!rig.bench.storage().applied().covers(&removal.scope, removal.generation));
         fail::remove(step);
         assert_eq!(of(&rig.bench, "a"), [b""; 0]);
-        rig.bench.remove(&removal).unwrap();
-        rig.bench.open_scope(&removal.scope, removal.generation).unwrap();
+        rig.bench.removing.remove(&removal).unwrap();
+        rig.bench.removing.open_scope(&removal.scope, removal.generation).unwrap();
         assert_eq!(files(rig.dir.path()).len(), 1);
         sound_with(&rig.bench, &files(rig.dir.path()));
     }
@@ -369,7 +372,7 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
                 dir.record(Layout::Legacy, &[b"a\0", name].concat(), b"older");
                 put_in(&bench, a, name, b"newer").unwrap();
             }
-            bench.close().unwrap();
+            bench.lifecycle.close().unwrap();
             bench.drop_store();
             let settings = attaching(dir.path(), &[]);
             fail::cfg(step, action).unwrap();
@@ -399,7 +402,9 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
 #[test]
 fn a_durable_migration_syncs_the_record_before_the_file_goes() {
     let rig = rig(Durability::Fsync);
-    let dir = crashed_at(&rig, "retire.begin", |store| store.migrate(id_of(store, "a", b"one")).unwrap());
+    let dir = crashed_at(&rig, "retire.begin", |store| {
+        store.mover.copy_mooncake_value_into_store(id_of(store, "a", b"one")).unwrap()
+    });
     assert_eq!(files(&dir.path().join("legacy")).len(), 3, "the file is there until the record is durable");
     assert_eq!(records(&dir.path().join("store")).len(), 1);
 }

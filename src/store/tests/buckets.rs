@@ -67,12 +67,12 @@ fn every_value_of_the_released_programs_buckets_is_served_in_place() {
     for _ in 0..2 {
         assert_the_40(&bench);
         assert_eq!((status(&bench).records, status(&bench).rejected), (40, 0));
-        assert_eq!(bench.check(), [""; 0]);
+        assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
         assert!(before.iter().all(|(path, bytes)| fs::read(path).unwrap() == *bytes));
         bench.reopen();
     }
     remove(&bench, &of_tenant("default", 1));
-    assert_eq!((names(&at), bench.usage(None).1), (vec![], 0));
+    assert_eq!((names(&at), bench.quotas.usage(None).1), (vec![], 0));
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_tenants_removal_leaves_nothing_of_it_and_all_of_the_others() {
             assert!(!holds(dir.path(), b"a\0") && !holds(dir.path(), b"AAAA") && !holds(dir.path(), b"of a"));
             assert_eq!(names(dir.path()), ["1.bucket", "1.meta", "2.bucket", "2.meta"]);
             assert!(allocated(dir.path()) < 50_000, "the place of what is gone is free");
-            assert_eq!(bench.check(), [""; 0]);
+            assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
             bench.reopen();
         }
         remove(&bench, &Pending { mode, ..of_tenant("b", 2) });
@@ -105,10 +105,10 @@ fn a_removal_of_everything_leaves_no_bucket() {
     fs::write(dir.path().join("4.meta"), "no index").unwrap();
     let mut bench = Bench::new(attaching(dir.path(), &[]));
     assert_eq!(status(&bench).rejected, 2);
-    let refused = bench.prove_ownership(&of_tenant("a", 1).scope).unwrap_err();
+    let refused = bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err();
     assert_eq!(refused.kind(), Kind::UnprovenOwnership, "{refused}");
     remove(&bench, &global(1));
-    assert_eq!((names(dir.path()), bench.usage(None).0, bench.usage(None).1), (vec![], 0, 0));
+    assert_eq!((names(dir.path()), bench.quotas.usage(None).0, bench.quotas.usage(None).1), (vec![], 0, 0));
     bench.reopen();
     assert_eq!((of(&bench, "a"), of(&bench, "b")), (vec![], vec![]));
 }
@@ -119,13 +119,13 @@ fn a_removal_of_everything_leaves_no_bucket() {
 fn keys_leave_their_bucket_one_by_one() {
     let dir = shared();
     let mut bench = Bench::new(attaching(dir.path(), &[]));
-    let tenant_b = bench.tenant_node(&tenant("b")).unwrap();
-    let tenant_a = bench.tenant_node(&tenant("a")).unwrap();
-    bench.unlink(tenant_a, b"one").unwrap();
+    let tenant_b = bench.tree.tenant_node(&tenant("b")).unwrap();
+    let tenant_a = bench.tree.tenant_node(&tenant("a")).unwrap();
+    bench.namespace.unlink(tenant_a, b"one").unwrap();
     assert!(!holds(dir.path(), b"first of a") && holds(dir.path(), b"first of b"));
-    bench.evictor().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap();
+    bench.evicting.evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap();
     put_in(&bench, tenant_b, b"one", b"new of b").unwrap();
-    bench.migrate(id_of(&bench, "b", b"two")).unwrap();
+    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "b", b"two")).unwrap();
     assert_eq!(names(dir.path()), ["1.bucket", "1.meta", "2.bucket", "2.meta"]);
     let status_now = status(&bench);
     assert_eq!((status_now.records, status_now.shadows, status_now.migrated), (2, 0, 1));
@@ -135,12 +135,12 @@ fn keys_leave_their_bucket_one_by_one() {
         assert_eq!(get_of(&bench, "b", b"one").unwrap(), b"new of b");
         assert_eq!(get_of(&bench, "b", b"two").unwrap(), [b'B'; 20_000]);
         assert_eq!(get_of(&bench, "b", b"three").unwrap(), b"");
-        assert_eq!(bench.check(), [""; 0]);
+        assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
         bench.reopen();
     }
-    bench.migrate(id_of(&bench, "b", b"three")).unwrap();
+    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "b", b"three")).unwrap();
     assert_eq!(names(dir.path()), ["1.bucket", "1.meta"]);
-    bench.migrate(id_of(&bench, "a", b"sub/two")).unwrap();
+    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "a", b"sub/two")).unwrap();
     assert_eq!((names(dir.path()), status(&bench).records), (vec![], 0));
 }
 
@@ -151,7 +151,8 @@ fn a_value_that_is_open_is_read_to_its_end() {
     let dir = shared();
     let bench = Bench::new(attaching(dir.path(), &[]));
     let open = |key: &[u8]| {
-        let value = bench.open_value(id_of(&bench, "a", key), None).unwrap().unwrap();
+        let value =
+            bench.reader.open_value(id_of(&bench, "a", key), None, ReadFrom::PageCache).unwrap().unwrap();
         let span = value.span.unwrap();
         move || {
             let mut bytes = vec![0; span.bytes as usize];
@@ -161,16 +162,16 @@ fn a_value_that_is_open_is_read_to_its_end() {
     };
     let one = open(b"one");
     let three = open(b"three");
-    bench.evictor().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap();
+    bench.evicting.evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap();
     assert_eq!((one(), get_of(&bench, "a", b"one")), (b"first of a".to_vec(), None));
     let removal = of_tenant("a", 1);
-    bench.prove_ownership(&removal.scope).unwrap();
-    let open_still = bench.remove(&removal).unwrap_err();
+    bench.removing.prove_scope_ownership(&removal.scope).unwrap();
+    let open_still = bench.removing.remove(&removal).unwrap_err();
     assert!(open_still.kind() == Kind::Busy && open_still.to_string().contains(".bucket"), "{open_still}");
     assert_eq!((one(), three()), (b"first of a".to_vec(), vec![b'A'; 30_000]));
     drop((one, three));
-    bench.remove(&removal).unwrap();
-    bench.open_scope(&removal.scope, removal.generation).unwrap();
+    bench.removing.remove(&removal).unwrap();
+    bench.removing.open_scope(&removal.scope, removal.generation).unwrap();
     assert!(!holds(dir.path(), b"of a") && !holds(dir.path(), b"AAAA"));
     assert_all_of_b(&bench);
 }
@@ -184,8 +185,8 @@ fn an_open_value_of_another_tenant_does_not_delay_a_removal() {
     // One value shares a bucket with tenant `a`; the other does not.
     let open = [(&b"two"[..], &[b'B'; 20_000][..]), (b"four", b"fourth of b")].map(|(key, value)| {
         let id = id_of(&bench, "b", key);
-        let open = bench.open_value(id, None).unwrap().unwrap();
-        assert!(bench.evictor().evict(id, Reason::Command).unwrap());
+        let open = bench.reader.open_value(id, None, ReadFrom::PageCache).unwrap().unwrap();
+        assert!(bench.evicting.evict(id, Reason::Command).unwrap());
         (open, value)
     });
     remove(&bench, &of_tenant("a", 1));
@@ -216,7 +217,7 @@ fn a_start_leaves_one_value_of_each_key() {
         !holds(dir.path(), b"first of a") && !holds(dir.path(), b"BBBB") && holds(dir.path(), b"first of b")
     );
     assert_eq!(names(dir.path()), ["1.bucket", "1.meta", "2.bucket", "2.meta", "3.bucket", "3.meta"]);
-    assert_eq!(bench.check(), [""; 0]);
+    assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
 }
 
 #[test]
@@ -227,11 +228,11 @@ fn buckets_count_and_are_evicted_to_fit() {
     write_bucket(dir.path(), 1, &values);
     let quota = Quota::new(Some(1 << 20), None, None, None).unwrap();
     let bench = Bench::new(StoreSettings { quota, ..attaching(dir.path(), &[]) });
-    bench.evictor().evict_down_to(1 << 20);
-    let (used, left, _) = bench.usage(None);
+    bench.evicting.evict_down_to(1 << 20);
+    let (used, left, _) = bench.quotas.usage(None);
     assert!(left > 40 && left < 60 && used <= 1 << 20, "{left} keys, {used} bytes");
     assert!(allocated(dir.path()) < (1 << 20) + 50_000, "{} bytes", allocated(dir.path()));
-    assert_eq!(bench.check(), [""; 0]);
+    assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
 }
 
 /// Attaching the pool file of Mooncake's offset allocator is refused, since single values cannot be deleted from it.
@@ -293,7 +294,7 @@ mod crashes {
         fail::cfg_callback("bucket.index", move || _ = count.fetch_add(1, Ordering::Relaxed)).unwrap();
         assert_eq!(
             (
-                bench.evictor().evict_keys_to_free_inodes(60, EvictionRequester::Keeper),
+                bench.evicting.evict_keys_to_free_inodes(60, EvictionRequester::Keeper),
                 indexes.load(Ordering::Relaxed)
             ),
             (60, 1)
@@ -310,20 +311,20 @@ mod crashes {
         let dir = shared();
         let mut bench = Bench::new(attaching(dir.path(), &[]));
         let _scenario = FailScenario::setup();
-        let tenant_a = bench.tenant_node(&tenant("a")).unwrap();
+        let tenant_a = bench.tree.tenant_node(&tenant("a")).unwrap();
         fail::cfg("bucket.index", "return").unwrap();
-        let batch = bench.records().begin_legacy_eviction_batch();
-        assert!(bench.evictor().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
+        let batch = bench.records.begin_legacy_eviction_batch();
+        assert!(bench.evicting.evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
         drop(batch);
         assert_eq!(
-            bench.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper),
+            bench.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper),
             0,
             "nothing more is given up while no space comes of it"
         );
         put_in(&bench, tenant_a, b"one", b"newer").unwrap();
-        bench.unlink(tenant_a, b"one").unwrap_err();
+        bench.namespace.unlink(tenant_a, b"one").unwrap_err();
         fail::remove("bucket.index");
-        bench.unlink(tenant_a, b"one").unwrap();
+        bench.namespace.unlink(tenant_a, b"one").unwrap();
         bench.reopen();
         assert_eq!(get_of(&bench, "a", b"one"), None);
         assert_all_of_b(&bench);
@@ -337,8 +338,8 @@ mod crashes {
             let scenario = FailScenario::setup();
             fail::cfg(step, "return(enospc)").unwrap();
             let before = allocated(dir.path());
-            bench.unlink(bench.tenant_node(&tenant("a")).unwrap(), b"one").unwrap();
-            assert!(bench.evictor().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap());
+            bench.namespace.unlink(bench.tree.tenant_node(&tenant("a")).unwrap(), b"one").unwrap();
+            assert!(bench.evicting.evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap());
             assert!(allocated(dir.path()) < before - 20_000);
             bench.reopen();
             assert_eq!((get_of(&bench, "a", b"one"), get_of(&bench, "a", b"three")), (None, None));
@@ -355,14 +356,15 @@ mod crashes {
             bench.reopen();
             assert!(index_bytes() < with_erased / 2);
             assert_all_of_b(&bench);
-            assert_eq!(bench.check(), [""; 0]);
+            assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
         }
     }
 
     #[test]
     fn a_crash_at_any_step_leaves_others_whole_and_brings_nothing_back() {
-        let unlink: fn(&Arc<Store>) = |s| s.unlink(s.tenant_node(&tenant("a")).unwrap(), b"one").unwrap();
-        let clear: fn(&Arc<Store>) = |s| s.remove(&of_tenant("a", 1)).unwrap();
+        let unlink: fn(&Arc<Store>) =
+            |s| s.namespace.unlink(s.tree.tenant_node(&tenant("a")).unwrap(), b"one").unwrap();
+        let clear: fn(&Arc<Store>) = |s| s.removing.remove(&of_tenant("a", 1)).unwrap();
         for step in ["bucket.index", "bucket.rename", "bucket.punch"] {
             for (run, removal) in [(unlink, None), (clear, Some(of_tenant("a", 1)))] {
                 let dir = crashed_at(step, run);
@@ -374,8 +376,8 @@ mod crashes {
                 assert_all_of_b(&store);
                 if let [removal] = &pending[..] {
                     assert_eq!(of(&store, "a"), [b""; 0], "{step}");
-                    store.remove(removal).unwrap();
-                    store.open_scope(&removal.scope, removal.generation).unwrap();
+                    store.removing.remove(removal).unwrap();
+                    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
                     assert!(!holds(&legacy, b"of a") && !holds(&legacy, b"AAAA"), "{step}");
                 } else {
                     let found = get_of(&store, "a", b"one");
@@ -383,7 +385,7 @@ mod crashes {
                     assert_eq!(found.is_some(), holds(&legacy, b"first of a"), "{step}");
                 }
                 assert_eq!(names(&legacy), ["1.bucket", "1.meta", "2.bucket", "2.meta"], "{step}");
-                assert_eq!(store.check(), [""; 0], "{step}");
+                assert_eq!(store.tree.check_index_consistency(), [""; 0], "{step}");
             }
         }
     }

@@ -22,10 +22,10 @@ const OPERATIONS: [Operation; 25] = [
     ("create", |s| put(s, b"new", &[9; 10_000]).map(drop)),
     ("replace", |s| put(s, b"k", &[9; 10_000]).map(drop)),
     ("replace a record that needs a block for its metadata", |s| put(s, &long(b'L'), b"new").map(drop)),
-    ("make a directory", |s| s.make_dir(default_dir(s), b"new", owner()).map(drop)),
-    ("remove a directory", |s| s.remove_dir(default_dir(s), b"empty")),
-    ("make a link", |s| s.make_symlink(default_dir(s), b"new", b"k", owner()).map(drop)),
-    ("unlink", |s| s.unlink(default_dir(s), b"k")),
+    ("make a directory", |s| s.namespace.make_dir(default_dir(s), b"new", owner()).map(drop)),
+    ("remove a directory", |s| s.namespace.remove_dir(default_dir(s), b"empty")),
+    ("make a link", |s| s.namespace.make_symlink(default_dir(s), b"new", b"k", owner()).map(drop)),
+    ("unlink", |s| s.namespace.unlink(default_dir(s), b"k")),
     ("rename over another", |s| rename(s, b"k", b"target", RenameHow::Replace)),
     ("rename", |s| rename(s, b"k", b"new", RenameHow::Replace)),
     ("rename by a copy", |s| rename(s, &longest(b'L'), &longest(b'M'), RenameHow::Replace)),
@@ -36,21 +36,25 @@ const OPERATIONS: [Operation; 25] = [
     ("exchange directories", |s| rename(s, b"implied", b"empty", RenameHow::Exchange)),
     ("exchange a value and a directory", |s| rename(s, b"k", b"implied", RenameHow::Exchange)),
     ("edit", |s| {
-        let id = s.child(default_dir(s), b"k").unwrap();
-        let (file, attr) = s.begin_edit(id)?.unwrap();
+        let id = s.records.child(default_dir(s), b"k").unwrap();
+        let (file, attr) = s.begin_changing_edit(id)?.unwrap();
         std::os::unix::fs::FileExt::write_all_at(&*file, b"more", attr.size_bytes).unwrap();
-        s.end_edit(id, &file)
+        s.editor.end_edit(id, &file)
     }),
-    ("truncate", |s| s.truncate(s.child(default_dir(s), b"k").unwrap(), 3)),
-    ("change the mode", |s| s.set_attr(s.child(default_dir(s), b"k").unwrap(), &PRIVATE)),
+    ("truncate", |s| s.editor.truncate(s.records.child(default_dir(s), b"k").unwrap(), 3)),
+    ("change the mode", |s| s.attributes.set_attr(s.records.child(default_dir(s), b"k").unwrap(), &PRIVATE)),
     ("change the mode of a directory without a record", |s| {
-        s.set_attr(s.child(default_dir(s), b"implied").unwrap(), &PRIVATE)
+        s.attributes.set_attr(s.records.child(default_dir(s), b"implied").unwrap(), &PRIVATE)
     }),
-    ("pin", |s| s.set_pinned(s.child(default_dir(s), b"k").unwrap(), true)),
+    ("pin", |s| s.attributes.set_pinned(s.records.child(default_dir(s), b"k").unwrap(), true)),
     ("make a tenant", |s| s.make_own_tenant(b"new", 0o755).map(drop)),
-    ("remove a tenant", |s| s.remove_tenant(b"nobody")),
-    ("look", |s| s.attr(s.child(default_dir(s), b"k").unwrap()).map(drop)),
-    ("open", |s| s.open_value(s.child(default_dir(s), b"k").unwrap(), None).map(drop)),
+    ("remove a tenant", |s| s.tenants.remove_tenant(b"nobody")),
+    ("look", |s| s.tree.attr(s.records.child(default_dir(s), b"k").unwrap()).map(drop)),
+    ("open", |s| {
+        s.reader
+            .open_value(s.records.child(default_dir(s), b"k").unwrap(), None, ReadFrom::PageCache)
+            .map(drop)
+    }),
 ];
 
 const PRIVATE: SetAttr =
@@ -69,14 +73,14 @@ fn longest(letter: u8) -> Vec<u8> {
 fn rename(store: &Arc<Store>, from: &[u8], to: &[u8], how: RenameHow) -> Result<()> {
     let from = place(store, from);
     let to = place(store, to);
-    store.rename((from.0, &from.1), (to.0, &to.1), how).map(drop)
+    store.namespace.rename((from.0, &from.1), (to.0, &to.1), how, None).map(drop)
 }
 
 /// Returns the parent directory and the last name of `key`. Its directories must exist.
 fn place(store: &Store, key: &[u8]) -> (NodeId, Vec<u8>) {
     let mut parts: Vec<&[u8]> = key.split(|b| *b == b'/').collect();
     let name = parts.pop().unwrap().to_vec();
-    let below = |dir, part: &&[u8]| store.child(dir, part).unwrap();
+    let below = |dir, part: &&[u8]| store.records.child(dir, part).unwrap();
     (parts.iter().fold(default_dir(store), below), name)
 }
 
@@ -109,18 +113,18 @@ fn rig(medium: Medium, durability: Durability, extras: Extras) -> Bench {
     if extras.long_keys {
         put(&bench, &long(b'L'), b"the old value").unwrap();
         for letter in *b"LM" {
-            let top = bench.make_dir(dir, &[letter; 1000], owner()).unwrap();
-            bench.make_dir(top, &[letter; 1000], owner()).unwrap();
+            let top = bench.namespace.make_dir(dir, &[letter; 1000], owner()).unwrap();
+            bench.namespace.make_dir(top, &[letter; 1000], owner()).unwrap();
         }
         let (at, name) = place(&bench, &longest(b'L'));
         put_in(&bench, at, &name, b"the old value").unwrap();
     }
     if extras.directories {
-        bench.make_dir(dir, b"empty", owner()).unwrap();
-        let implied = bench.make_dir(dir, b"implied", owner()).unwrap();
+        bench.namespace.make_dir(dir, b"empty", owner()).unwrap();
+        let implied = bench.namespace.make_dir(dir, b"implied", owner()).unwrap();
         put_in(&bench, implied, b"k", b"below").unwrap();
-        let full = bench.make_dir(dir, b"full", owner()).unwrap();
-        let inner = bench.make_dir(full, b"inner", owner()).unwrap();
+        let full = bench.namespace.make_dir(dir, b"full", owner()).unwrap();
+        let inner = bench.namespace.make_dir(full, b"inner", owner()).unwrap();
         put_in(&bench, inner, b"k", &[7; 5000]).unwrap();
     }
     bench
@@ -150,24 +154,24 @@ fn outcome(operation: Operation, durability: Durability, extras: Extras) -> Tree
 /// and checks it again.
 fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, restart: bool) -> Vec<String> {
     // A value whose own sync fails may have lost data. The next check of the disk deletes it.
-    let health = bench.disk().health();
+    let health = bench.base.disk.health();
     let mut after = after.clone();
     if (health.has_ever_failed() || !health.damaged_values().is_empty()) && done.is_err() {
         while health.is_failed()
             || health.has_unresolved_writeback_loss()
             || !health.damaged_values().is_empty()
         {
-            bench.disk_check().check_disk(false);
+            bench.disk_check.check_disk(false);
         }
         after.remove(&("default".to_owned(), b"k".to_vec()));
     }
     let after = &after;
     // Finish renaming the records below renamed directories, as the store's background thread would.
-    bench.mover().advance_all_directory_renames(usize::MAX, TimeSlice::endless());
+    bench.mover.advance_all_directory_renames(usize::MAX, TimeSlice::endless());
     // Sample the usage before reading the tree: reading a key corrects its counted size, which would hide a miscount.
-    let used = bench.usage(None).0;
+    let used = bench.quotas.usage(None).0;
     let on_disk = disk_bytes(bench.path());
-    let mut wrong = bench.check();
+    let mut wrong = bench.tree.check_index_consistency();
     let now = tree(bench);
     // A rename that copies the value leaves both the old and the new key, if it cannot delete the old key.
     let both = || before.iter().chain(after).map(|(k, v)| (k.clone(), v.clone())).collect::<Tree>();
@@ -184,7 +188,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
         if tree(bench) != now {
             wrong.push("a restart brings another state".to_owned());
         }
-        bench.mover().advance_all_directory_renames(usize::MAX, TimeSlice::endless());
+        bench.mover.advance_all_directory_renames(usize::MAX, TimeSlice::endless());
         bench.sound();
     }
     wrong
@@ -240,7 +244,7 @@ fn an_error_at_any_call_leaves_the_old_state_or_the_new_one_where_all_is_synced(
 /// Like [`rig`], but syncs all values to the disk. A failed sync of the filesystem would delete the unsynced ones.
 fn synced_rig(medium: Medium) -> Bench {
     let bench = rig(medium, Durability::Rename, Extras::ALL);
-    bench.sync_names().unwrap();
+    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
     bench
 }
 
@@ -249,7 +253,7 @@ fn an_error_at_any_call_of_a_stop_leaves_no_wrong_checkpoint() {
     for nth in 0.. {
         let mut bench = synced_rig(Bench::new);
         let before = tree(&bench);
-        let (closed, calls) = failing(nth, FAULTS[0], || bench.close());
+        let (closed, calls) = failing(nth, FAULTS[0], || bench.lifecycle.close());
         bench.reopen();
         assert!(tree(&bench) == before, "call {nth} of {calls}: {closed:?}");
         bench.sound();
@@ -268,9 +272,9 @@ fn an_error_at_any_call_of_a_start_or_a_stop_loses_nothing() {
             let before = tree(&bench);
             // Every second round starts from a checkpoint, and every third has a failing stop.
             let (_, stop_calls) = if nth % 3 == 2 {
-                failing(nth, fault, || bench.close())
+                failing(nth, fault, || bench.lifecycle.close())
             } else {
-                (bench.close(), usize::MAX)
+                (bench.lifecycle.close(), usize::MAX)
             };
             if nth % 2 == 1 {
                 std::fs::remove_file(bench.root().join("checkpoint")).ok();

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use super::removal::{fill, of, of_tenant, status_of};
 use super::*;
 use crate::config::PolicyName;
-use crate::format::checkpoint::{Checkpoint, CheckpointEntry, Writer};
+use crate::format::checkpoint::CheckpointEntry;
+use crate::format::checkpoint::tests::{encode_whole, read_whole};
 use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec, XattrMode};
 use crate::scope::{Generation, Mode, Scope};
@@ -25,17 +26,17 @@ fn rich() -> Bench {
     }
     get(&bench, b"one").unwrap();
     // A directory with its own mode and times, which the checkpoint must restore.
-    let dir = bench.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
+    let dir = bench.namespace.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
     put_in(&bench, dir, b"below", b"below").unwrap();
     let time = SetTime::At(Timespec { sec: -7, nsec: 5 });
     let set = SetAttr { mode: Some(0o751), uid: None, gid: None, atime: time, mtime: time };
-    bench.set_attr(dir, &set).unwrap();
+    bench.attributes.set_attr(dir, &set).unwrap();
     bench
 }
 
 /// Returns what a start must restore besides the tree: the eviction order, attributes and totals.
 fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
-    let index = store.index().lock();
+    let index = store.base.index.lock();
     let named = |slot| {
         let tenant = index.tenant_of(index.id_of(slot)).unwrap().home.tenant.to_string();
         (tenant, index.key_of(slot).unwrap())
@@ -57,7 +58,7 @@ fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
 
 /// The directories' times, which only a checkpoint restores exactly.
 fn times(store: &Store) -> Vec<Timespec> {
-    let index = store.index().lock();
+    let index = store.base.index.lock();
     let named = index.linked_slots().filter(|s| !index.is_dir_for_non_path_keys(*s));
     let mut times: Vec<_> = named.filter_map(|s| Some(index.at(s).dir.as_ref()?.attr.mtime)).collect();
     times.sort();
@@ -65,7 +66,7 @@ fn times(store: &Store) -> Vec<Timespec> {
 }
 
 fn scanned(store: &Store) -> u64 {
-    store.counters.scanned.load(Ordering::Relaxed)
+    store.base.counters.scanned.load(Ordering::Relaxed)
 }
 
 fn checkpoint(bench: &Bench) -> PathBuf {
@@ -85,7 +86,7 @@ struct Left(Vec<u8>, Vec<u8>);
 
 impl Left {
     fn by(bench: &mut Bench) -> Left {
-        bench.close().unwrap();
+        bench.lifecycle.close().unwrap();
         bench.drop_store();
         Left(fs::read(checkpoint(bench)).unwrap(), mark(bench).unwrap())
     }
@@ -133,28 +134,28 @@ fn places_in_listings_outlast_a_clean_stop() {
         .iter()
         .skip(10)
         .step_by(3)
-        .for_each(|name| bench.unlink(default_dir(&bench), name.as_bytes()).unwrap());
+        .for_each(|name| bench.namespace.unlink(default_dir(&bench), name.as_bytes()).unwrap());
     let listed = |bench: &Bench| -> Vec<(u64, Vec<u8>)> {
-        let listing = bench.list(default_dir(bench), 0, usize::MAX).unwrap();
+        let listing = bench.tree.list(default_dir(bench), 0, usize::MAX).unwrap();
         listing.iter().map(|entry| (entry.cookie, entry.name.to_vec())).collect()
     };
     let before = listed(&bench);
     for _ in 0..2 {
         bench.close_and_reopen();
-        assert_eq!((listed(&bench), bench.keeps_cookies()), (before.clone(), true));
+        assert_eq!((listed(&bench), bench.tree.are_old_readdir_cookies_valid()), (before.clone(), true));
     }
     put(&bench, b"new", b"v").unwrap();
     assert_eq!(listed(&bench).last().unwrap().1, b"new");
     assert_eq!(listed(&bench).len(), before.len() + 1);
     bench.sound();
     bench.reopen();
-    assert!(!bench.keeps_cookies());
+    assert!(!bench.tree.are_old_readdir_cookies_valid());
 }
 
 #[test]
 fn a_directory_that_no_record_keeps_is_restored() {
     let mut bench = Bench::new(StoreSettings::default());
-    let dir = bench.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
+    let dir = bench.namespace.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
     put_in(&bench, dir, b"k", b"v").unwrap();
     fs::remove_file(record_path(&bench.root(), "default", b"dir", RecordKind::Directory)).unwrap();
     bench.reopen();
@@ -171,7 +172,7 @@ fn an_older_checkpoint_that_is_copied_back_is_not_believed() {
     let old = Left::by(&mut bench);
     bench.open();
     put(&bench, b"new", b"new").unwrap();
-    bench.unlink(default_dir(&bench), b"one").unwrap();
+    bench.namespace.unlink(default_dir(&bench), b"one").unwrap();
     let after = tree(&bench);
     // Put the old checkpoint back after an unclean stop.
     bench.drop_store();
@@ -222,8 +223,8 @@ fn a_checkpoint_that_contradicts_itself_leaves_nothing_behind() {
     bench.close_and_reopen();
     let before = (state(&bench).0.len() == before.0.len()).then(|| state(&bench)).unwrap();
     let left = Left::by(&mut bench);
-    let found = Checkpoint::decode(&left.0).unwrap();
-    let mut entries: Vec<CheckpointEntry<'_>> = found.entries().map(|e| e.unwrap()).collect();
+    let found = read_whole(&left.0).unwrap();
+    let mut entries: Vec<CheckpointEntry<'_>> = found.entries().unwrap();
     let at = entries.iter().position(|entry| entry.name == b"one").unwrap();
     let last = entries.remove(at);
     entries.push(last);
@@ -235,9 +236,7 @@ fn a_checkpoint_that_contradicts_itself_leaves_nothing_behind() {
         [CheckpointEntry { name: sibling.name, ..last }, CheckpointEntry { cookie: sibling.cookie, ..last }];
     let replaced = clashes.into_iter().chain([larger]).map(|entry| [one_less, &[entry]].concat());
     for (n, wrong) in [one_less.to_vec(), twice].into_iter().chain(replaced).enumerate() {
-        let mut writer = Writer::new(&found.head, found.data, &found.tenants);
-        wrong.iter().for_each(|e| writer.entry(e));
-        left.put_back(&bench, &writer.seal());
+        left.put_back(&bench, &encode_whole(&found.head, &found.data, &found.tenants, &wrong));
         bench.open();
         assert_eq!(scanned(&bench), 11, "case {n}");
         assert_eq!(state(&bench), before, "case {n}");
@@ -253,7 +252,7 @@ fn a_checkpoint_of_another_store_or_format_file_is_not_believed() {
     let before = tree(&bench);
     let own = Left::by(&mut bench);
     let other = bench.dir.path().join("other");
-    open_store(&other, &bench.settings).unwrap().close().unwrap();
+    open_store(&other, &bench.settings).unwrap().lifecycle.close().unwrap();
     let file = fs::read(other.join(layout::CHECKPOINT)).unwrap();
     let theirs = os::xattr_get(File::open(other.join("data")).unwrap(), MARK, 64).unwrap().unwrap();
     Left(vec![], theirs).put_back(&bench, &file);
@@ -277,7 +276,7 @@ fn a_checkpoint_from_before_a_removal_is_not_believed() {
     for scope in scopes {
         let mut bench = rich();
         let before = tree(&bench);
-        bench.close().unwrap();
+        bench.lifecycle.close().unwrap();
         bench.drop_store();
         let root = StoreRoot::lock(&bench.root()).unwrap();
         root.storage().mark(&scope, Generation(9), 0).unwrap();
@@ -287,7 +286,7 @@ fn a_checkpoint_from_before_a_removal_is_not_believed() {
         let left: BTreeMap<_, _> = before.into_iter().filter(|((t, _), _)| !removed(t)).collect();
         assert_eq!(tree(&bench), left, "{scope}");
         assert_eq!(scanned(&bench), left.len() as u64, "{scope}");
-        assert_eq!(bench.check(), [""; 0]);
+        assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
     }
 }
 
@@ -295,21 +294,21 @@ fn a_checkpoint_from_before_a_removal_is_not_believed() {
 fn a_removal_that_came_after_the_stop_costs_no_scan() {
     let mut bench = rich();
     let retained = put(&bench, b"retained", b"v").unwrap();
-    bench.attributes().set_retention(retained, 3600).unwrap();
+    bench.attributes.set_retention(retained, 3600).unwrap();
     let others: BTreeMap<_, _> = tree(&bench).into_iter().filter(|((of, _), _)| of != "a").collect();
-    let usage = bench.index().lock().usage;
-    bench.close().unwrap();
+    let usage = bench.base.index.lock().usage;
+    bench.lifecycle.close().unwrap();
     bench.drop_store();
     let pending = [of_tenant("a", 4)];
     let store = open_pending(&bench.root(), &bench.settings, &pending).unwrap();
     assert_eq!((of(&store, "a").len(), scanned(&store)), (0, 0));
-    assert_eq!((tree(&store), store.check()), (others, vec![]));
-    assert_eq!(store.index().lock().usage, usage);
-    let retained = store.child(default_dir(&store), b"retained").unwrap();
-    assert!(store.lifetimes().retention_seconds_left(retained).is_some());
+    assert_eq!((tree(&store), store.tree.check_index_consistency()), (others, vec![]));
+    assert_eq!(store.base.index.lock().usage, usage);
+    let retained = store.records.child(default_dir(&store), b"retained").unwrap();
+    assert!(store.lifetimes.retention_seconds_left(retained).is_some());
     assert_eq!(status_of(&store, "a").1, "removing");
     let before = state(&store);
-    store.close().unwrap();
+    store.lifecycle.close().unwrap();
     drop(store);
     let store = open_pending(&bench.root(), &bench.settings, &pending).unwrap();
     assert_eq!((state(&store), scanned(&store)), (before, 0));
@@ -322,25 +321,26 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
         let mut bench = rich();
         let others: BTreeMap<_, _> = tree(&bench).into_iter().filter(|((of, _), _)| of != "a").collect();
         let removal = Pending { mode: Mode::Logical, ..of_tenant("a", 4) };
-        bench.accept_removal(&removal);
+        bench.removing.accept_removal(&removal);
         match stage {
             "accepted" => {}
             "hidden" => {
-                _ = bench
-                    .removal_component()
-                    .drop_tenant_keys_from_index(&bench.home(&tenant("a")).unwrap(), &mut Vec::new())
+                _ = bench.removing.drop_tenant_keys_from_index(
+                    &bench.records.tenant_epoch(&tenant("a")).unwrap(),
+                    &mut Vec::new(),
+                )
             }
-            _ => bench.remove(&removal).unwrap(),
+            _ => bench.removing.remove(&removal).unwrap(),
         }
-        let usage = bench.index().lock().usage;
+        let usage = bench.base.index.lock().usage;
         Left::by(&mut bench);
         let store = open_pending(&bench.root(), &bench.settings, std::slice::from_ref(&removal)).unwrap();
-        assert_eq!((scanned(&store), store.index().lock().usage), (0, usage), "{stage}");
-        assert_eq!((tree(&store), store.check()), (others.clone(), vec![]), "{stage}");
-        store.remove(&removal).unwrap();
-        store.open_scope(&removal.scope, removal.generation).unwrap();
-        store.collect_trash().unwrap();
-        assert_eq!((tree(&store), store.index().lock().hidden.bytes), (others, 0), "{stage}");
+        assert_eq!((scanned(&store), store.base.index.lock().usage), (0, usage), "{stage}");
+        assert_eq!((tree(&store), store.tree.check_index_consistency()), (others.clone(), vec![]), "{stage}");
+        store.removing.remove(&removal).unwrap();
+        store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+        store.removing.empty_trash().unwrap();
+        assert_eq!((tree(&store), store.base.index.lock().hidden.bytes), (others, 0), "{stage}");
         assert_sound(&store);
     }
 }
@@ -350,7 +350,7 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
 fn a_checkpoint_of_a_removal_is_not_believed_without_that_removal() {
     let mut bench = rich();
     let before = tree(&bench);
-    bench.accept_removal(&of_tenant("a", 4));
+    bench.removing.accept_removal(&of_tenant("a", 4));
     Left::by(&mut bench);
     bench.open();
     assert_eq!((scanned(&bench), tree(&bench)), (11, before));
@@ -359,13 +359,13 @@ fn a_checkpoint_of_a_removal_is_not_believed_without_that_removal() {
 #[test]
 fn a_hand_over_saves_the_order_before_its_stop() {
     let mut bench = rich();
-    bench.recovery().save_state_ahead_of_stop();
+    bench.recovery.save_state_ahead_of_stop();
     let order = bench.root().join(layout::ORDER);
     let saved = state(&bench);
     let prepared = fs::read(&order).unwrap();
     get(&bench, b"two").unwrap();
     let before = state(&bench);
-    bench.recovery().note_next_daemon_follows();
+    bench.recovery.note_next_daemon_follows();
     bench.close_and_reopen();
     assert_eq!((state(&bench), scanned(&bench), fs::read(&order).unwrap()), (before, 0, prepared));
     bench.reopen();
@@ -378,7 +378,7 @@ fn a_hand_over_saves_the_order_before_its_stop() {
 fn a_stop_writes_the_times_of_several_directories_at_once() {
     let bench = Bench::new(StoreSettings::default());
     for name in [b"a", b"b"] {
-        let dir = bench.make_dir(default_dir(&bench), name, owner()).unwrap();
+        let dir = bench.namespace.make_dir(default_dir(&bench), name, owner()).unwrap();
         put_in(&bench, dir, b"key", b"value").unwrap();
     }
     let (arrive, arrivals) = std::sync::mpsc::channel();
@@ -392,7 +392,7 @@ fn a_stop_writes_the_times_of_several_directories_at_once() {
     fail::cfg_callback("checkpoint.times", wait).unwrap();
     let store = Arc::clone(&bench);
     let waiting = std::thread::scope(|threads| {
-        threads.spawn(|| store.close().unwrap());
+        threads.spawn(|| store.lifecycle.close().unwrap());
         let waiting =
             (0..2).filter(|_| arrivals.recv_timeout(std::time::Duration::from_secs(30)).is_ok()).count();
         drop(held);
@@ -407,9 +407,9 @@ fn a_value_that_is_being_edited_costs_no_scan_unless_the_list_of_open_files_is_l
     let has_handles = os::can_open_by_handle();
     for (is_closed_meanwhile, loses_list) in [(false, false), (true, false), (false, true)] {
         let mut bench = rich();
-        let id = bench.find_key(&tenant("default"), &key(b"one")).unwrap().unwrap();
-        let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-        bench.close().unwrap();
+        let id = bench.records.find_key(&tenant("default"), &key(b"one")).unwrap().unwrap();
+        let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
+        bench.lifecycle.close().unwrap();
         assert_eq!(mark(&bench).map(|mark| mark[16..].to_vec()), has_handles.then(|| vec![2]));
         file.set_len(1).unwrap();
         let file = (!is_closed_meanwhile).then_some(file);
@@ -432,15 +432,15 @@ fn a_value_that_is_being_edited_costs_no_scan_unless_the_list_of_open_files_is_l
 fn nothing_changes_behind_a_checkpoint() {
     let mut bench = rich();
     let mut staged = stage(&bench, default_dir(&bench), b"late", b"late").unwrap();
-    bench.close().unwrap();
-    let refused = |e: crate::Error| assert_eq!(e.kind(), Kind::Busy);
-    refused(bench.publish(&mut staged, false).unwrap_err());
+    bench.lifecycle.close().unwrap();
+    let refused = |e: crate::error::Error| assert_eq!(e.kind(), Kind::Busy);
+    refused(bench.writer.publish(&mut staged, false).unwrap_err());
     refused(put(&bench, b"new", b"new").unwrap_err());
-    refused(bench.unlink(default_dir(&bench), b"one").unwrap_err());
-    refused(bench.make_dir(default_dir(&bench), b"new", owner()).unwrap_err());
+    refused(bench.namespace.unlink(default_dir(&bench), b"one").unwrap_err());
+    refused(bench.namespace.make_dir(default_dir(&bench), b"new", owner()).unwrap_err());
     drop(staged);
     let before = state(&bench);
-    bench.evict_to_percent(0);
+    bench.evicting.evict_to_percent(0);
     bench.reopen();
     assert_eq!((scanned(&bench), state(&bench)), (0, before));
     bench.sound();
@@ -469,7 +469,7 @@ fn what_somebody_takes_from_a_stopped_store_is_a_miss() {
     ];
     for (n, change) in changes.iter().enumerate() {
         bench.open();
-        bench.close().unwrap();
+        bench.lifecycle.close().unwrap();
         bench.drop_store();
         change(&bench).unwrap();
         bench.open();

@@ -34,7 +34,7 @@ fn flip(path: &Path) {
 }
 
 fn quarantined(bench: &Bench) -> u64 {
-    bench.counters.quarantined.load(Ordering::Relaxed)
+    bench.base.counters.quarantined.load(Ordering::Relaxed)
 }
 
 #[test]
@@ -45,10 +45,10 @@ fn a_value_is_published_with_its_checksum() {
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"some value")));
     assert_eq!(sum_of(&bench, b"empty"), Some(xxh3_64(b"")));
     let dir = default_dir(&bench);
-    bench.make_symlink(dir, b"link", b"to/there", owner()).unwrap();
+    bench.namespace.make_symlink(dir, b"link", b"to/there", owner()).unwrap();
     let link = record_path(&bench.root(), "default", b"link", RecordKind::Symlink);
     assert_eq!(record_at(&link).checksum, Some(xxh3_64(b"to/there")));
-    bench.make_dir(dir, b"d", owner()).unwrap();
+    bench.namespace.make_dir(dir, b"d", owner()).unwrap();
     let dir = record_path(&bench.root(), "default", b"d", RecordKind::Directory);
     assert_eq!(record_at(&dir).checksum, None);
     bench.sound();
@@ -69,12 +69,12 @@ fn what_was_said_to_have_passed_is_believed_only_when_it_is_all() {
     let passing = staged.passing().unwrap();
     passing.passed(0, b"abc");
     passing.passed(3, b"def");
-    bench.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, false).unwrap();
     assert_eq!(sum_of(&bench, b"a"), Some(xxh3_64(b"abcdef")));
     // The daemon sees only some of the bytes.
     let mut staged = stage(&bench, default_dir(&bench), b"b", b"abcdef").unwrap();
     staged.passing().unwrap().passed(0, b"abc");
-    bench.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, false).unwrap();
     assert_eq!(sum_of(&bench, b"b"), Some(xxh3_64(b"abcdef")));
     // The daemon sees some bytes overwritten.
     let mut staged = stage(&bench, default_dir(&bench), b"c", b"abcdef").unwrap();
@@ -82,7 +82,7 @@ fn what_was_said_to_have_passed_is_believed_only_when_it_is_all() {
         staged.passing().unwrap().passed(0, part);
     }
     staged.passing().unwrap().passed(3, b"def");
-    bench.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, false).unwrap();
     assert_eq!(sum_of(&bench, b"c"), Some(xxh3_64(b"abcdef")));
 }
 
@@ -91,11 +91,11 @@ fn a_value_whose_writer_goes_on_has_one_at_the_end() {
     let bench = with_checksums();
     let mut staged = stage(&bench, default_dir(&bench), b"k", b"first").unwrap();
     staged.passing().unwrap().passed(0, b"first");
-    bench.publish(&mut staged, true).unwrap();
+    bench.writer.publish(&mut staged, true).unwrap();
     assert_eq!((sum_of(&bench, b"k"), record_at(&bench.record(b"k")).editing), (None, true));
     (&**staged.file()).write_all(b" and more").unwrap();
     staged.passing().unwrap().passed(5, b" and more");
-    bench.end_writing(&staged).unwrap();
+    bench.writer.end_edit_of_published(&staged).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"first and more")));
     assert!(!record_at(&bench.record(b"k")).editing);
 }
@@ -106,11 +106,11 @@ fn an_edit_between_publication_and_last_close_is_read_back() {
     let bench = with_checksums();
     let mut staged = stage(&bench, default_dir(&bench), b"k", b"first").unwrap();
     staged.passing().unwrap().passed(0, b"first");
-    bench.publish(&mut staged, true).unwrap();
-    let (other, _) = bench.begin_edit(staged.node()).unwrap().unwrap();
+    bench.writer.publish(&mut staged, true).unwrap();
+    let (other, _) = bench.begin_changing_edit(staged.node()).unwrap().unwrap();
     other.write_all_at(b"FIRST", 0).unwrap();
-    bench.end_edit(staged.node(), &other).unwrap();
-    bench.end_writing(&staged).unwrap();
+    bench.editor.end_edit(staged.node(), &other).unwrap();
+    bench.writer.end_edit_of_published(&staged).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"FIRST")));
 }
 
@@ -118,24 +118,24 @@ fn an_edit_between_publication_and_last_close_is_read_back() {
 fn an_edit_takes_the_checksum_away_and_its_end_makes_a_new_one() {
     let mut bench = with_checksums();
     let id = put(&bench, b"k", b"0123456789").unwrap();
-    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
+    let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     assert_eq!(sum_of(&bench, b"k"), None);
     file.write_all_at(b"abc", 3).unwrap();
-    let (second, _) = bench.begin_edit(id).unwrap().unwrap();
-    bench.end_edit(id, &file).unwrap();
+    let (second, _) = bench.begin_changing_edit(id).unwrap().unwrap();
+    bench.editor.end_edit(id, &file).unwrap();
     assert_eq!(sum_of(&bench, b"k"), None);
-    bench.end_edit(id, &second).unwrap();
+    bench.editor.end_edit(id, &second).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"012abc6789")));
-    bench.truncate(id, 4).unwrap();
+    bench.editor.truncate(id, 4).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"012a")));
-    bench.truncate(id, 6).unwrap();
+    bench.editor.truncate(id, 6).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"012a\0\0")));
     // With checksums off, an edited value loses its checksum and the others keep theirs.
     put(&bench, b"kept", b"kept").unwrap();
     bench.settings.checksum = Checksum::Off;
     bench.close_and_reopen();
-    let id = bench.find_key(&Tenant::default_tenant(), &key(b"k")).unwrap().unwrap();
-    bench.truncate(id, 2).unwrap();
+    let id = bench.records.find_key(&Tenant::default_tenant(), &key(b"k")).unwrap().unwrap();
+    bench.editor.truncate(id, 2).unwrap();
     assert_eq!(sum_of(&bench, b"k"), None);
     assert_eq!(sum_of(&bench, b"kept"), Some(xxh3_64(b"kept")));
 }
@@ -144,13 +144,13 @@ fn an_edit_takes_the_checksum_away_and_its_end_makes_a_new_one() {
 fn a_checksum_that_was_made_before_another_edit_is_not_used() {
     let bench = with_checksums();
     let id = put(&bench, b"k", b"old").unwrap();
-    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-    let edits = bench.writes().edit_count_of(id);
+    let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
+    let edits = bench.base.writes.edit_count_of(id);
     let stale = ChecksumComputedWithoutLock { value: read_sum(&file).unwrap().0, size_bytes: 3, edits };
-    let (other, _) = bench.begin_edit(id).unwrap().unwrap();
+    let (other, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     other.write_all_at(b"new", 0).unwrap();
-    bench.end_edit(id, &other).unwrap();
-    bench.editor().end_edit_with_checksum(id, &file, Some(stale)).unwrap();
+    bench.editor.end_edit(id, &other).unwrap();
+    bench.editor.end_edit_with_checksum(id, &file, Some(stale)).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"new")));
 }
 
@@ -158,11 +158,11 @@ fn a_checksum_that_was_made_before_another_edit_is_not_used() {
 fn a_value_that_may_change_unseen_has_none() {
     let bench = with_checksums();
     let id = put(&bench, b"k", b"mapped").unwrap();
-    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-    bench.note_unseen(id);
-    bench.end_edit(id, &file).unwrap();
+    let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
+    bench.reader.disable_checksum_for_value(id);
+    bench.editor.end_edit(id, &file).unwrap();
     assert_eq!(sum_of(&bench, b"k"), None);
-    bench.truncate(id, 3).unwrap();
+    bench.editor.truncate(id, 3).unwrap();
     assert_eq!(sum_of(&bench, b"k"), None);
     // A replacement is a new file, and gets a checksum again.
     put(&bench, b"k", b"anew").unwrap();
@@ -174,7 +174,7 @@ fn a_rename_keeps_it() {
     let mut bench = with_checksums();
     put(&bench, b".tmp", b"value").unwrap();
     let dir = default_dir(&bench);
-    bench.rename((dir, b".tmp"), (dir, b"k"), os::RenameHow::Replace).unwrap();
+    bench.namespace.rename((dir, b".tmp"), (dir, b"k"), os::RenameHow::Replace, None).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"value")));
     bench.reopen();
     assert_eq!(get(&bench, b"k").unwrap(), b"value");
@@ -186,26 +186,26 @@ fn the_first_open_after_an_unclean_stop_verifies() {
     for key in [&b"good"[..], b"bad", b"none"] {
         put(&bench, key, b"0123456789").unwrap();
     }
-    let none = bench.find_key(&Tenant::default_tenant(), &key(b"none")).unwrap().unwrap();
-    bench.note_unseen(none);
-    bench.truncate(none, 9).unwrap();
+    let none = bench.records.find_key(&Tenant::default_tenant(), &key(b"none")).unwrap().unwrap();
+    bench.reader.disable_checksum_for_value(none);
+    bench.editor.truncate(none, 9).unwrap();
     let bad = bench.record(b"bad");
     bench.drop_store();
     flip(&bad);
     bench.open();
-    let good = bench.find_key(&Tenant::default_tenant(), &key(b"good")).unwrap().unwrap();
-    assert!(bench.verifies_first(good));
+    let good = bench.records.find_key(&Tenant::default_tenant(), &key(b"good")).unwrap().unwrap();
+    assert!(bench.reader.needs_verification_before_use(good));
     assert_eq!(get(&bench, b"bad"), None);
     assert_eq!(quarantined(&bench), 1);
     assert_eq!(names_in(&bench.root().join("data/.quarantine")).len(), 1);
     assert_eq!(get(&bench, b"good").unwrap(), b"0123456789");
-    assert!(!bench.verifies_first(good));
+    assert!(!bench.reader.needs_verification_before_use(good));
     assert_eq!(get(&bench, b"none").unwrap(), b"012345678");
     assert_eq!(names(&bench), ["good", "none"]);
     bench.sound();
     // The key can be written again, and the new value needs no verification.
     let id = put(&bench, b"bad", b"anew").unwrap();
-    assert!(!bench.verifies_first(id));
+    assert!(!bench.reader.needs_verification_before_use(id));
 }
 
 #[test]
@@ -215,8 +215,8 @@ fn an_edit_does_not_begin_on_what_fails() {
     bench.drop_store();
     flip(&bench.record(b"k"));
     bench.open();
-    let id = bench.find_key(&Tenant::default_tenant(), &key(b"k")).unwrap().unwrap();
-    assert!(bench.begin_edit(id).unwrap().is_none());
+    let id = bench.records.find_key(&Tenant::default_tenant(), &key(b"k")).unwrap().unwrap();
+    assert!(bench.begin_changing_edit(id).unwrap().is_none());
     assert_eq!((get(&bench, b"k"), quarantined(&bench)), (None, 1));
 }
 
@@ -226,22 +226,23 @@ fn an_edit_does_not_begin_on_what_fails() {
 fn what_was_not_verified_is_remembered_over_clean_stops() {
     let mut bench = with_checksums();
     put(&bench, b"k", b"0123456789").unwrap();
-    let id_of = |bench: &Bench| bench.find_key(&Tenant::default_tenant(), &key(b"k")).unwrap().unwrap();
+    let id_of =
+        |bench: &Bench| bench.records.find_key(&Tenant::default_tenant(), &key(b"k")).unwrap().unwrap();
     bench.close_and_reopen();
-    assert!(!bench.verifies_first(id_of(&bench)), "after a clean stop");
+    assert!(!bench.reader.needs_verification_before_use(id_of(&bench)), "after a clean stop");
     bench.reopen();
     bench.close_and_reopen();
-    assert!(bench.verifies_first(id_of(&bench)), "nobody had looked at it");
+    assert!(bench.reader.needs_verification_before_use(id_of(&bench)), "nobody had looked at it");
     get(&bench, b"k").unwrap();
     bench.close_and_reopen();
-    assert!(!bench.verifies_first(id_of(&bench)));
+    assert!(!bench.reader.needs_verification_before_use(id_of(&bench)));
 }
 
 #[test]
 fn an_edit_that_a_crash_cuts_leaves_none() {
     let mut bench = with_checksums();
     let id = put(&bench, b"k", b"0123456789").unwrap();
-    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
+    let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     file.write_all_at(b"abc", 0).unwrap();
     bench.reopen();
     assert_eq!(get(&bench, b"k").unwrap(), b"abc3456789");
@@ -261,10 +262,16 @@ fn one_crash_causes_one_scan() {
     put(&bench, b"new", b"0123456789").unwrap();
     for _ in 0..2 {
         bench.close_and_reopen();
-        assert!(bench.run_state().is_from_checkpoint());
-        assert!(bench.run_state().was_last_stop_unclean(), "an older release, which scans, must verify too");
-        let is_unverified =
-            |name: &str| bench.verifies_first(bench.child(default_dir(&bench), name.as_bytes()).unwrap());
+        assert!(bench.base.run_state.is_from_checkpoint());
+        assert!(
+            bench.base.run_state.was_last_stop_unclean(),
+            "an older release, which scans, must verify too"
+        );
+        let is_unverified = |name: &str| {
+            bench.reader.needs_verification_before_use(
+                bench.records.child(default_dir(&bench), name.as_bytes()).unwrap(),
+            )
+        };
         assert_eq!(["read", "new", "bad"].map(is_unverified), [false, false, true]);
     }
     assert_eq!(get(&bench, b"bad"), None);

@@ -61,7 +61,7 @@ impl Rig {
         operation(&self.bench).unwrap();
         fail::remove(step);
         let store = open_when_free(&dir.path().join("store"), &self.bench.settings).expect(step);
-        assert_eq!(store.counters.quarantined.load(Ordering::Relaxed), 0, "{step}");
+        assert_eq!(store.base.counters.quarantined.load(Ordering::Relaxed), 0, "{step}");
         assert_sound(&store);
         (dir, store)
     }
@@ -80,21 +80,21 @@ fn create(store: &Arc<Store>) -> Result<()> {
 }
 
 fn make_dir(store: &Arc<Store>) -> Result<()> {
-    store.make_dir(default_dir(store), b"dir", owner()).map(drop)
+    store.namespace.make_dir(default_dir(store), b"dir", owner()).map(drop)
 }
 
 fn unlink(store: &Arc<Store>) -> Result<()> {
-    store.unlink(default_dir(store), b"k")
+    store.namespace.unlink(default_dir(store), b"k")
 }
 
 fn rename_over(store: &Arc<Store>) -> Result<()> {
     let dir = default_dir(store);
-    store.rename((dir, &long()), (dir, b"target"), RenameHow::Replace).map(drop)
+    store.namespace.rename((dir, &long()), (dir, b"target"), RenameHow::Replace, None).map(drop)
 }
 
 fn rename_to_new(store: &Arc<Store>) -> Result<()> {
     let dir = default_dir(store);
-    store.rename((dir, &long()), (dir, &[b'M'; 150]), RenameHow::Replace).map(drop)
+    store.namespace.rename((dir, &long()), (dir, &[b'M'; 150]), RenameHow::Replace, None).map(drop)
 }
 
 #[test]
@@ -110,10 +110,10 @@ fn a_failed_step_before_the_commit_changes_nothing() {
         for step in *steps {
             for operation in *operations {
                 let mut rig = Rig::new();
-                let before = (tree(&rig.bench), rig.bench.index().lock().node_count());
+                let before = (tree(&rig.bench), rig.bench.base.index.lock().node_count());
                 rig.failing(step, operation);
                 assert_eq!(before.0, tree(&rig.bench), "{step}");
-                assert_eq!(before.1, rig.bench.index().lock().node_count(), "{step}: nodes leak");
+                assert_eq!(before.1, rig.bench.base.index.lock().node_count(), "{step}: nodes leak");
                 rig.bench.sound();
                 rig.bench.reopen();
                 assert_eq!(before.0, tree(&rig.bench), "{step}: after a restart");
@@ -188,19 +188,19 @@ fn a_victim_that_fails_is_kept_and_the_next_one_goes() {
     let mut rig = Rig::new();
     let before = tree(&rig.bench);
     fail::cfg("evict.record", "return").unwrap();
-    rig.bench.evict_to_percent(0);
+    rig.bench.evicting.evict_to_percent(0);
     assert_eq!(tree(&rig.bench), before);
     rig.bench.sound();
-    assert_eq!(rig.bench.counters.eviction_errors.load(Ordering::Relaxed), 3);
+    assert_eq!(rig.bench.base.counters.eviction_errors.load(Ordering::Relaxed), 3);
     fail::cfg("evict.record", "1*return->off").unwrap();
-    rig.bench.evict_to_percent(0);
+    rig.bench.evicting.evict_to_percent(0);
     fail::remove("evict.record");
-    assert_eq!((tree(&rig.bench).len(), rig.bench.counters.evicted_keys()), (1, 2));
+    assert_eq!((tree(&rig.bench).len(), rig.bench.base.counters.evicted_keys()), (1, 2));
     rig.bench.sound();
     rig.bench.reopen();
     rig.bench.sound();
     let evict = |store: &Arc<Store>| {
-        store.evict_to_percent(0);
+        store.evicting.evict_to_percent(0);
         Ok(())
     };
     let left = tree(&rig.bench);

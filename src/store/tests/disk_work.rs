@@ -37,8 +37,8 @@ fn failing_once<T>(call: &'static str, errno: i32, run: impl FnOnce() -> T) -> T
 
 fn remove_logically(store: &Store, name: &str, generation: u64) {
     let removal = Pending { mode: Mode::Logical, ..of_tenant(name, generation) };
-    store.remove(&removal).unwrap();
-    store.open_scope(&removal.scope, removal.generation).unwrap();
+    store.removing.remove(&removal).unwrap();
+    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn known_records_leave_the_trash_without_being_read() {
     let Quiet(bench) = &Quiet::new(StoreSettings::default());
     fill(bench, "a");
     remove_logically(bench, "a", 1);
-    assert_eq!(count("getxattr", || assert!(bench.collect_trash().unwrap())), 0);
+    assert_eq!(count("getxattr", || assert!(bench.removing.empty_trash().unwrap())), 0);
     assert_eq!(names_in(&bench.root().join("data/.trash")), [""; 0]);
 }
 
@@ -56,10 +56,10 @@ fn a_removal_syncs_its_last_new_directory_with_few_tenants_and_with_many() {
     for tenants in [limits::SYNCED_ONE_BY_ONE, limits::SYNCED_ONE_BY_ONE + 1] {
         let Quiet(bench) = &Quiet::new(StoreSettings::default());
         for n in 1..tenants {
-            bench.make_dir(ROOT, format!("t{n}").as_bytes(), owner()).unwrap();
+            bench.namespace.make_dir(ROOT, format!("t{n}").as_bytes(), owner()).unwrap();
         }
         std::fs::remove_dir_all(bench.root().join("data/t/t1")).unwrap();
-        let calls = calls_of(|| bench.remove(&global(1)).unwrap());
+        let calls = calls_of(|| bench.removing.remove(&global(1)).unwrap());
         let last = calls.rsplit(|call| *call == "mkdir").next().unwrap();
         assert!(last.contains(&"fsync") || last.contains(&"syncfs"), "{tenants} tenants: {last:?}");
     }
@@ -86,7 +86,7 @@ fn only_a_mode_with_special_bits_is_set_again_after_the_create() {
     for (mode, expected) in [(0o600, 0), (0o4700, 1)] {
         let create = || {
             let owner = Owner { mode, ..owner() };
-            let staged = bench.stage(default_dir(bench), b"k", RecordKind::File, owner).unwrap();
+            let staged = bench.writer.stage(default_dir(bench), b"k", RecordKind::File, owner).unwrap();
             assert_eq!(staged.file().metadata().unwrap().mode() & 0o7777, mode);
         };
         assert_eq!(count("chmod", create), expected, "{mode:o}");
@@ -127,8 +127,8 @@ fn a_create_that_the_disk_refuses_evicts_one_key_and_is_tried_again() {
 fn a_shortage_that_is_over_costs_one_measurement_and_no_key() {
     let Quiet(bench) = &Quiet::new(StoreSettings::default());
     put(bench, b"k", &VALUE).unwrap();
-    let space = bench.disk().measure_usable_space().unwrap();
-    bench.disk().free_space_samples().record_sample(&os::FsSpace { available_bytes: 0, ..space });
+    let space = bench.base.disk.measure_usable_space().unwrap();
+    bench.base.disk.free_space_samples().record_sample(&os::FsSpace { available_bytes: 0, ..space });
     assert_eq!(count("statfs", || stage(bench, default_dir(bench), b"new", b"").unwrap()), 1);
     assert_eq!(names(bench), ["k"]);
 }
@@ -156,5 +156,5 @@ fn an_ordinary_value_is_not_measured_again_after_a_scan() {
     let Quiet(bench) = &mut Quiet::new(StoreSettings::default());
     put(bench, b"k", &VALUE).unwrap();
     bench.reopen();
-    assert_eq!(calls_of(|| bench.meter().remeasure_all_scheduled_value_sizes()), [""; 0]);
+    assert_eq!(calls_of(|| bench.meter.remeasure_all_scheduled_value_sizes()), [""; 0]);
 }

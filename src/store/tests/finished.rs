@@ -22,7 +22,7 @@ fn in_time(mut run: impl FnMut() -> Vec<String>) -> Vec<String> {
 }
 
 fn rename(bench: &Bench, dir: NodeId, from: &str, to: &str) -> bool {
-    bench.rename((dir, from.as_bytes()), (dir, to.as_bytes()), RenameHow::Replace).is_ok()
+    bench.namespace.rename((dir, from.as_bytes()), (dir, to.as_bytes()), RenameHow::Replace, None).is_ok()
 }
 
 /// Fills a store with used keys and just-closed temporary files, calls `make_room`, and returns the temporary
@@ -33,14 +33,14 @@ fn lost_beside(policy: PolicyName, make_room: fn(&Bench, NodeId)) -> Vec<String>
         let dir = bench.make_own_tenant(b"t", 0o755).unwrap();
         for n in 0..28 {
             let id = put_in(&bench, dir, format!("hot{n}").as_bytes(), &VALUE).unwrap();
-            (0..4).for_each(|_| bench.touch(id, None));
+            (0..4).for_each(|_| bench.hits.record_use_and_count_hit(id, None));
         }
         let names: Vec<String> = (0..8).map(|n| format!("{n}")).collect();
         for name in &names {
             put_in(&bench, dir, format!(".tmp{name}").as_bytes(), &VALUE).unwrap();
         }
         make_room(&bench, dir);
-        assert!(bench.counters.evicted_keys() > 0, "{policy:?}");
+        assert!(bench.base.counters.evicted_keys() > 0, "{policy:?}");
         let lost = names.into_iter().filter(|name| !rename(&bench, dir, &format!(".tmp{name}"), name));
         let lost = lost.collect();
         bench.sound();
@@ -56,7 +56,7 @@ fn whatever_makes_room_leaves_a_finished_value_until_it_has_its_name() {
             assert!(rename(bench, dir, ".other", &format!("other{n}")));
         }
     };
-    let command = |bench: &Bench, _| _ = bench.evict_to_percent(40);
+    let command = |bench: &Bench, _| _ = bench.evicting.evict_to_percent(40);
     let tenant_quota = |bench: &Bench, dir| {
         bench.set_tenant_quota(&tenant("t"), Some(32 * 66 * KIB)).unwrap();
         for n in 0..8 {
@@ -65,11 +65,11 @@ fn whatever_makes_room_leaves_a_finished_value_until_it_has_its_name() {
         }
     };
     let cut_quota = |bench: &Bench, _| {
-        bench.set_quota_bytes(30 * 66 * KIB).unwrap();
-        bench.evictor().evict_to_watermarks();
+        bench.tenants.set_quota_bytes(30 * 66 * KIB).unwrap();
+        bench.evicting.evict_to_watermarks();
     };
     let free_space = |bench: &Bench, _| {
-        assert!(bench.evictor().evict_keys_to_free_inodes(10, EvictionRequester::Keeper) > 0)
+        assert!(bench.evicting.evict_keys_to_free_inodes(10, EvictionRequester::Keeper) > 0)
     };
     for (_, policy) in PolicyName::NAMES {
         for (way, make_room) in [
@@ -91,13 +91,13 @@ fn where_only_finished_values_can_go_the_newest_go_last() {
         let bench = with_limits(4096, Some(10), policy);
         for n in 0..5 {
             let id = put(&bench, format!("pinned{n}").as_bytes(), b"x").unwrap();
-            bench.set_pinned(id, true).unwrap();
+            bench.attributes.set_pinned(id, true).unwrap();
         }
         for n in 0..20 {
             put(&bench, format!("v{n:02}").as_bytes(), b"x").unwrap();
         }
         assert_eq!(names(&bench)[5..], ["v15", "v16", "v17", "v18", "v19"], "{policy:?}");
-        bench.evict_to_percent(0);
+        bench.evicting.evict_to_percent(0);
         assert_eq!(names(&bench).len(), 5, "{policy:?}");
         bench.sound();
     }

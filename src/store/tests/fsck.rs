@@ -29,18 +29,18 @@ pub(super) const REPAIR: FsckOptions = FsckOptions { repair: true, verify_data: 
 /// Builds a store with values in two tenants, and closes it so that fsck can take its lock.
 fn store(checksum: Checksum) -> Bench {
     let mut bench = Bench::new(StoreSettings { checksum, ..StoreSettings::default() });
-    bench.make_dir(ROOT, b"other", owner()).unwrap();
-    let other = bench.tenant_node(&tenant("other")).unwrap();
+    bench.namespace.make_dir(ROOT, b"other", owner()).unwrap();
+    let other = bench.tree.tenant_node(&tenant("other")).unwrap();
     put_in(&bench, other, b"k", b"other's").unwrap();
     let dir = default_dir(&bench);
     for name in [&b"a"[..], b"b", b"c"] {
         put(&bench, name, b"0123456789").unwrap();
     }
-    bench.make_symlink(dir, b"link", b"to", owner()).unwrap();
-    bench.make_dir(dir, b"d", owner()).unwrap();
-    bench.rename((dir, b"c"), (dir, b"renamed"), os::RenameHow::Replace).unwrap();
-    bench.unlink(dir, b"b").unwrap();
-    bench.close().unwrap();
+    bench.namespace.make_symlink(dir, b"link", b"to", owner()).unwrap();
+    bench.namespace.make_dir(dir, b"d", owner()).unwrap();
+    bench.namespace.rename((dir, b"c"), (dir, b"renamed"), os::RenameHow::Replace, None).unwrap();
+    bench.namespace.unlink(dir, b"b").unwrap();
+    bench.lifecycle.close().unwrap();
     bench.drop_store();
     bench
 }
@@ -81,7 +81,7 @@ fn found_and_repaired(bench: &mut Bench, what: FsckIssue, path: &str, key: Optio
     bench.open();
     bench.sound();
     assert_eq!(get(bench, b"renamed").unwrap(), b"0123456789");
-    bench.close().unwrap();
+    bench.lifecycle.close().unwrap();
     bench.drop_store();
 }
 
@@ -200,7 +200,7 @@ fn what_removals_left() {
     let kept = names_in(&root.join("data/.quarantine"));
     assert!(kept.len() == 1 && kept[0].starts_with("other.stranger."), "{kept:?}");
     bench.open();
-    let other = bench.find_key(&tenant("other"), &key(b"k")).unwrap().unwrap();
+    let other = bench.records.find_key(&tenant("other"), &key(b"k")).unwrap().unwrap();
     assert_eq!(read(&bench, other).unwrap(), b"other's");
 }
 
@@ -402,9 +402,9 @@ fn a_repair_sends_the_next_start_to_the_disk() {
     for (options, scanned) in [(LOOK, 0), (REPAIR, 5)] {
         checked(&bench, options);
         bench.open();
-        assert_eq!(bench.counters.scanned.load(Ordering::Relaxed), scanned, "{options:?}");
+        assert_eq!(bench.base.counters.scanned.load(Ordering::Relaxed), scanned, "{options:?}");
         bench.sound();
-        bench.close().unwrap();
+        bench.lifecycle.close().unwrap();
         bench.drop_store();
     }
 }

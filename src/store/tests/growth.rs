@@ -20,7 +20,7 @@ fn allocated(file: &std::fs::File) -> u64 {
 }
 
 fn child(bench: &Bench, name: &[u8]) -> NodeId {
-    bench.child(default_dir(bench), name).unwrap()
+    bench.records.child(default_dir(bench), name).unwrap()
 }
 
 /// An allocation is refused in advance if, together with all files being written, it would exceed the quota.
@@ -28,26 +28,30 @@ fn child(bench: &Bench, name: &[u8]) -> NodeId {
 fn allocations_are_judged_by_all_that_is_written() {
     let bench = of_size(1024);
     put(&bench, b"k", b"value").unwrap();
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let begin = |name| stage(&bench, default_dir(&bench), name, b"").unwrap();
     let first = begin(b"a");
     let second = begin(b"b");
-    bench.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
-    let refused = bench.allocate(second.node(), second.file(), false, range(0, 600 * KIB)).unwrap_err();
+    bench.writer.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
+    let refused =
+        bench.writer.allocate(second.node(), second.file(), false, range(0, 600 * KIB)).unwrap_err();
     assert_eq!((refused.kind(), allocated(second.file())), (Kind::NoSpace, 0));
-    bench.allocate(second.node(), second.file(), false, range(0, 300 * KIB)).unwrap();
+    bench.writer.allocate(second.node(), second.file(), false, range(0, 300 * KIB)).unwrap();
     // Allocating a range again needs no space. A range far beyond the end needs only its own size, not the hole before
     // it.
-    bench.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
-    bench.allocate(first.node(), first.file(), false, range(100 * KIB, 100 * KIB)).unwrap();
-    bench.allocate(second.node(), second.file(), false, range(1 << 40, 4 * KIB)).unwrap();
+    bench.writer.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
+    bench.writer.allocate(first.node(), first.file(), false, range(100 * KIB, 100 * KIB)).unwrap();
+    bench.writer.allocate(second.node(), second.file(), false, range(1 << 40, 4 * KIB)).unwrap();
     // A key edited in place shares the quota with the staged files.
-    let (file, _) = bench.begin_edit(child(&bench, b"k")).unwrap().unwrap();
+    let (file, _) = bench.begin_changing_edit(child(&bench, b"k")).unwrap().unwrap();
     let edited = child(&bench, b"k");
-    assert_eq!(bench.allocate(edited, &file, true, range(0, 200 * KIB)).unwrap_err().kind(), Kind::NoSpace);
+    assert_eq!(
+        bench.writer.allocate(edited, &file, true, range(0, 200 * KIB)).unwrap_err().kind(),
+        Kind::NoSpace
+    );
     drop(first);
-    bench.allocate(edited, &file, true, range(0, 200 * KIB)).unwrap();
-    bench.end_edit(child(&bench, b"k"), &file).unwrap();
+    bench.writer.allocate(edited, &file, true, range(0, 200 * KIB)).unwrap();
+    bench.editor.end_edit(child(&bench, b"k"), &file).unwrap();
     drop(second);
     assert_eq!(names(&bench), ["k"]);
     bench.sound();
@@ -60,7 +64,7 @@ fn a_block_that_the_filesystem_adds_does_not_cost_the_earlier_value() {
     let earlier = sampled(&bench, b"earlier", 600);
     let later = sampled(&bench, b"later", 400);
     os::fallocate(earlier.file(), libc::FALLOC_FL_KEEP_SIZE, 600 * KIB, 32 * KIB).unwrap();
-    bench.write_watch().sample_writes();
+    bench.watch.sample_writes();
     assert_eq!((earlier.is_doomed(), later.is_doomed()), (false, true));
 }
 
@@ -73,7 +77,7 @@ fn blocks_that_a_sample_has_missed_do_not_cost_the_earlier_value() {
     os::fallocate(earlier.file(), punch, 0, 600 * KIB).unwrap();
     let later = sampled(&bench, b"later", 500);
     os::fallocate(earlier.file(), 0, 0, 600 * KIB).unwrap();
-    bench.write_watch().sample_writes();
+    bench.watch.sample_writes();
     assert_eq!((earlier.is_doomed(), later.is_doomed()), (false, true));
 }
 
@@ -84,14 +88,14 @@ fn a_value_that_is_truncated_and_written_again_is_the_later_one() {
     os::truncate(rewritten.file(), 0).unwrap();
     let other = sampled(&bench, b"other", 500);
     os::fallocate(rewritten.file(), 0, 0, 600 * KIB).unwrap();
-    bench.write_watch().sample_writes();
+    bench.watch.sample_writes();
     assert_eq!((rewritten.is_doomed(), other.is_doomed()), (true, false));
 }
 
 /// Stages a value of `kib` KiB, and has the store sample the sizes of all files that are being written.
 fn sampled(bench: &Bench, name: &[u8], kib: usize) -> Staged {
     let staged = stage(bench, default_dir(bench), name, &vec![1; kib << 10]).unwrap();
-    bench.write_watch().sample_writes();
+    bench.watch.sample_writes();
     staged
 }
 
@@ -100,14 +104,13 @@ fn sampled(bench: &Bench, name: &[u8], kib: usize) -> Staged {
 fn attributes_are_counted() {
     let bench = of_size(256);
     let node = put(&bench, b"a", b"value").unwrap();
-    let file = bench.attribute_file(node).unwrap().unwrap();
     let large = vec![b'x'; 3000];
-    bench.set_attribute(node, &file, ("user.large", &large), XattrMode::Set).unwrap();
+    bench.attributes.lock_record_and_set_xattr(node, ("user.large", &large), XattrMode::Set).unwrap();
     let other = put(&bench, b"b", b"value").unwrap();
-    bench.attributes().lock_record_and_set_xattr(other, ("user.large", &large), XattrMode::Set).unwrap();
+    bench.attributes.lock_record_and_set_xattr(other, ("user.large", &large), XattrMode::Set).unwrap();
     bench.sound();
-    bench.set_pinned(node, true).unwrap();
-    bench.set_ttl(node, Some(60)).unwrap();
+    bench.attributes.set_pinned(node, true).unwrap();
+    bench.attributes.set_ttl(node, Some(60)).unwrap();
     bench.sound();
 }
 
@@ -122,23 +125,26 @@ fn what_is_open_without_a_name_counts_as_being_written() {
 #[test]
 fn a_deleted_value_counts_only_until_its_close_in_a_store_that_has_lent() {
     let bench = of_size(256);
-    bench.records().save_descriptors_passed_flag().unwrap();
+    bench.records.save_descriptors_passed_flag().unwrap();
     deleted_values_count_until_their_close(&bench);
 }
 
 fn deleted_values_count_until_their_close(bench: &Bench) {
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let mut open = Vec::new();
     for n in 0..5_u8 {
         let node = put(bench, &[b'a' + n], &VALUE).unwrap();
-        open.push((bench.keep_open(node), bench.open_value(node, None).unwrap().unwrap()));
+        open.push((
+            bench.tree.count_as_open(node),
+            bench.reader.open_value(node, None, ReadFrom::PageCache).unwrap().unwrap(),
+        ));
         // The kernel keeps a reference to the node of an open file.
-        bench.index().lock().retain(node).unwrap();
-        bench.unlink(default_dir(bench), &[b'a' + n]).unwrap();
-        bench.records().account_for_open_deleted_records(usize::MAX);
-        bench.index().lock().release(node, 1);
+        bench.base.index.lock().retain(node).unwrap();
+        bench.namespace.unlink(default_dir(bench), &[b'a' + n]).unwrap();
+        bench.records.account_for_open_deleted_records(usize::MAX);
+        bench.base.index.lock().release(node, 1);
     }
-    assert_eq!(bench.usage(None), (0, 0, 256 * KIB));
+    assert_eq!(bench.quotas.usage(None), (0, 0, 256 * KIB));
     let refused = put(bench, b"f", b"small").unwrap_err();
     assert!(
         refused.kind() == Kind::NoSpace && refused.to_string().contains("deleted files that are still open"),
@@ -148,11 +154,11 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
     put(bench, b"f", b"small").unwrap();
     // The open values and this staged one together exceed the quota.
     let staged = stage(bench, default_dir(bench), b"g", &VALUE).unwrap();
-    bench.write_watch().sample_writes();
+    bench.watch.sample_writes();
     assert!(staged.is_doomed());
     drop((staged, open));
     let staged = stage(bench, default_dir(bench), b"g", &VALUE).unwrap();
-    bench.write_watch().sample_writes();
+    bench.watch.sample_writes();
     assert!(!staged.is_doomed());
     drop(staged);
     bench.sound();
@@ -162,20 +168,20 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
 #[test]
 fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
     let bench = of_size(256);
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let mut whole = stage(&bench, default_dir(&bench), b"a", &[7; 160 << 10]).unwrap();
-    bench.write_watch().sample_writes();
+    bench.watch.sample_writes();
     let other = stage(&bench, default_dir(&bench), b"b", &[8; 64 << 10]).unwrap();
     let store = Arc::clone(&bench);
     let file = Arc::clone(other.file());
     let look = move || {
         file.write_all_at(&[8; 64 << 10], 64 << 10).unwrap();
-        store.write_watch().sample_writes();
+        store.watch.sample_writes();
     };
     fail::cfg_callback("publish.link", look).unwrap();
-    bench.publish(&mut whole, true).unwrap();
+    bench.writer.publish(&mut whole, true).unwrap();
     fail::remove("publish.link");
-    bench.keeps_edit(whole.node()).unwrap();
+    bench.capacity.require_edited_value_within_quota(whole.node()).unwrap();
     assert_eq!(get(&bench, b"a").unwrap().len(), 160 << 10);
 }
 
@@ -183,16 +189,16 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
 #[test]
 fn free_space_is_not_looked_for_in_what_is_open() {
     let bench = of_size(1024);
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
-    let open = bench.keep_open(nodes[0]);
-    assert_eq!(bench.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 1);
+    let open = bench.tree.count_as_open(nodes[0]);
+    assert_eq!(bench.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 1);
     assert_eq!(names(&bench), ["a", "c"]);
     // Eviction for the quota does take an open value. Its readers can still finish.
-    bench.evict_to_percent(0);
+    bench.evicting.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     drop(open);
-    assert_eq!(bench.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 0);
+    assert_eq!(bench.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 0);
     bench.sound();
 }
 
@@ -203,21 +209,21 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     let mut bench = of_size(256);
     for name in [b"a", b"b"] {
         let node = put(&bench, name, &VALUE).unwrap();
-        bench.set_pinned(node, true).unwrap();
+        bench.attributes.set_pinned(node, true).unwrap();
     }
-    let refused = bench.set_quota_bytes(96 * KIB).unwrap_err();
+    let refused = bench.tenants.set_quota_bytes(96 * KIB).unwrap_err();
     assert!(refused.kind() == Kind::Invalid && refused.to_string().contains("are pinned"), "{refused}");
-    assert_eq!(bench.quota_bytes(), 256 * KIB);
+    assert_eq!(bench.quotas.quota_bytes(), 256 * KIB);
     // The running store refuses such a quota, but a start still accepts it from the mount's settings.
     bench.settings.quota = Quota { size_bytes: Some(32 * KIB), ..bench.settings.quota };
     bench.reopen();
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let a = child(&bench, b"a");
-    let (file, _) = bench.begin_edit(a).unwrap().unwrap();
+    let (file, _) = bench.begin_changing_edit(a).unwrap().unwrap();
     (&*file).write_all(b"in place").unwrap();
-    bench.write_watch().sample_writes();
-    bench.closes_edit(a, &file).unwrap();
-    bench.end_edit(a, &file).unwrap();
+    bench.watch.sample_writes();
+    bench.editor.enforce_limits_at_edit_close(a, &file).unwrap();
+    bench.editor.end_edit(a, &file).unwrap();
     assert_eq!(names(&bench), ["a", "b"]);
     assert_eq!(put(&bench, b"c", b"new").unwrap_err().kind(), Kind::NoSpace);
     bench.sound();
@@ -228,21 +234,25 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
 #[test]
 fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
     let bench = of_size(512);
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     for name in [b"a", b"b", b"c"] {
         let node = put(&bench, name, &VALUE).unwrap();
-        bench.set_pinned(node, true).unwrap();
+        bench.attributes.set_pinned(node, true).unwrap();
     }
     let mut lost = 0;
     for round in 0..4 {
         for name in [b"a", b"b", b"c"] {
-            let Some(node) = bench.child(default_dir(&bench), name) else { continue };
-            let (file, _) = bench.begin_edit(node).unwrap().unwrap();
+            let Some(node) = bench.records.child(default_dir(&bench), name) else { continue };
+            let (file, _) = bench.begin_changing_edit(node).unwrap().unwrap();
             os::truncate(&*file, (round + 2) * 64 * KIB).unwrap();
             file.write_all_at(&VALUE, (round + 1) * 64 * KIB).unwrap();
-            lost += usize::from(bench.closes_edit(node, &file).is_err());
-            bench.end_edit(node, &file).unwrap();
-            assert!(bench.usage(None).0 <= 512 * KIB, "{:?} in round {round}", bench.usage(None));
+            lost += usize::from(bench.editor.enforce_limits_at_edit_close(node, &file).is_err());
+            bench.editor.end_edit(node, &file).unwrap();
+            assert!(
+                bench.quotas.usage(None).0 <= 512 * KIB,
+                "{:?} in round {round}",
+                bench.quotas.usage(None)
+            );
         }
     }
     assert!(lost > 0);
@@ -255,14 +265,14 @@ fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
 fn writers_outlive_their_daemon() {
     let mut bench = of_size(256);
     let log = put(&bench, b"log", b"0123").unwrap();
-    let (file, _) = bench.begin_edit(log).unwrap().unwrap();
+    let (file, _) = bench.begin_changing_edit(log).unwrap().unwrap();
     bench.drop_store();
     let mut staged = File::create_new(bench.root().join("data/.staging/left")).unwrap();
     staged.write_all(&VALUE).unwrap();
     bench.open();
     let mut emptied = || {
         while os::stat(&staged).unwrap().size_bytes > 0 {
-            bench.write_watch().sample_writes();
+            bench.watch.sample_writes();
         }
         staged.write_all(&VALUE).unwrap();
     };
@@ -273,13 +283,13 @@ fn writers_outlive_their_daemon() {
         assert_eq!(get(&bench, b"log").unwrap(), value);
     }
     drop((file, staged));
-    while !bench.writes().mark_sampler_idle_if_no_writes() {
-        bench.survivors().release_closed_and_count_unlinked();
+    while !bench.base.writes.mark_sampler_idle_if_no_writes() {
+        bench.survivors.release_closed_and_count_unlinked();
     }
     bench.sound();
     bench.close_and_reopen();
     assert_eq!(get(&bench, b"log").unwrap(), b"0123moremore");
-    assert_eq!(bench.counters.scanned.load(Ordering::Relaxed), 0, "there was nothing to look for");
+    assert_eq!(bench.base.counters.scanned.load(Ordering::Relaxed), 0, "there was nothing to look for");
 }
 
 /// A value does not expire while it is edited, also if its editor has been idle since an earlier daemon.
@@ -287,12 +297,12 @@ fn writers_outlive_their_daemon() {
 fn an_idle_edit_outlives_its_daemon_and_its_time_to_live() {
     let mut bench = of_size(256);
     let log = put(&bench, b"log", b"0123").unwrap();
-    let (file, _) = bench.begin_edit(log).unwrap().unwrap();
-    bench.change_tenant_limits(&tenant("default"), |limits| limits.ttl_seconds = Some(60)).unwrap();
+    let (file, _) = bench.begin_changing_edit(log).unwrap().unwrap();
+    bench.tenants.change_tenant_limits(&tenant("default"), |limits| limits.ttl_seconds = Some(60)).unwrap();
     file.set_modified(std::time::UNIX_EPOCH).unwrap();
     bench.close_and_reopen();
-    bench.evictor().scan_deadlines_and_delete_expired(TimeSlice::endless());
-    assert_eq!((names(&bench), bench.writes().in_place_edits().len()), (vec!["log".to_owned()], 1));
+    bench.evicting.scan_deadlines_and_delete_expired(TimeSlice::endless());
+    assert_eq!((names(&bench), bench.base.writes.in_place_edits().len()), (vec!["log".to_owned()], 1));
 }
 
 /// If an edit outgrows the quota while no daemon runs, the next start evicts that key and no other.
@@ -303,13 +313,13 @@ fn an_edit_that_outgrows_the_quota_unwatched_takes_only_its_own_key() {
         for name in [b"a", b"b", b"c"] {
             put(&bench, name, &VALUE[..32 << 10]).unwrap();
         }
-        let mut file = Some(bench.begin_edit(child(&bench, b"c")).unwrap().unwrap().0);
+        let mut file = Some(bench.begin_changing_edit(child(&bench, b"c")).unwrap().unwrap().0);
         bench.drop_store();
         file.as_ref().unwrap().write_all_at(&vec![1; 320 << 10], 0).unwrap();
         file = file.filter(|_| is_written);
         bench.open();
         assert_eq!(names(&bench), ["a", "b"], "written: {is_written}");
-        bench.write_watch().sample_writes();
+        bench.watch.sample_writes();
         // The file is not truncated, because the new daemon cannot know whether its writer reads it too.
         assert!(file.as_ref().is_none_or(|f| os::stat(&**f).unwrap().size_bytes == 320 << 10));
         drop(file);

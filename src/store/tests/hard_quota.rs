@@ -7,11 +7,11 @@ use crate::os::RenameHow;
 
 /// Makes tenant `default` never evict, with `spare_bytes` of quota left. Returns the quota.
 fn cap(store: &Store, spare_bytes: u64) -> u64 {
-    let quota = store.usage(None).0 + spare_bytes;
+    let quota = store.quotas.usage(None).0 + spare_bytes;
     let change = |limits: &mut crate::store::tenants::tenant_limits::TenantLimits| {
         (limits.evict, limits.quota_bytes) = (TenantEviction::Never, Some(quota));
     };
-    store.change_tenant_limits(&Tenant::default_tenant(), change).unwrap();
+    store.tenants.change_tenant_limits(&Tenant::default_tenant(), change).unwrap();
     quota
 }
 
@@ -22,7 +22,7 @@ fn a_rename_to_a_key_that_is_no_longer_takes_no_space() {
     let [a, b, c] = b"abc".map(|letter| [letter; 24]);
     put(&bench, &a, b"a").unwrap();
     put(&bench, &b, b"b").unwrap();
-    let inner = bench.make_dir(dir, &c, owner()).unwrap();
+    let inner = bench.namespace.make_dir(dir, &c, owner()).unwrap();
     put_in(&bench, inner, b"k", b"k").unwrap();
     let quota = cap(&bench, 0);
     let renames = [
@@ -31,8 +31,8 @@ fn a_rename_to_a_key_that_is_no_longer_takes_no_space() {
         (&c, &c[..20], RenameHow::Replace),
     ];
     for (from, to, how) in renames {
-        bench.rename((dir, from), (dir, to), how).unwrap();
-        assert!(bench.usage(None).0 <= quota, "{how:?}");
+        bench.namespace.rename((dir, from), (dir, to), how, None).unwrap();
+        assert!(bench.quotas.usage(None).0 <= quota, "{how:?}");
         bench.sound();
     }
 }
@@ -48,13 +48,16 @@ fn a_full_tenant_gets_no_block_for_a_longer_key_or_a_time_to_live() {
     put(&bench, b"k", b"k").unwrap();
     let quota = cap(&bench, 0);
     for (to, how) in [(&empty[..], RenameHow::Replace), (&long, RenameHow::Exchange)] {
-        assert_eq!(bench.rename((dir, b"k"), (dir, to), how).unwrap_err().kind(), Kind::TenantQuota);
+        assert_eq!(
+            bench.namespace.rename((dir, b"k"), (dir, to), how, None).unwrap_err().kind(),
+            Kind::TenantQuota
+        );
     }
     // Setting the time to live succeeds only if the attribute fits in the inode.
-    if let Err(e) = bench.set_ttl(id, Some(1_000_000)) {
-        assert_eq!((e.kind(), bench.deadline(id)), (Kind::TenantQuota, None));
+    if let Err(e) = bench.attributes.set_ttl(id, Some(1_000_000)) {
+        assert_eq!((e.kind(), bench.lifetimes.expiry_deadline(id)), (Kind::TenantQuota, None));
     }
-    assert_eq!(bench.usage(None).0, quota);
+    assert_eq!(bench.quotas.usage(None).0, quota);
     bench.sound();
 }
 
@@ -64,11 +67,11 @@ fn blocks_stay_reserved_until_the_records_have_their_longer_keys() {
     let bench = Bench::new(StoreSettings::default());
     let _scenario = fail::FailScenario::setup();
     let dir = default_dir(&bench);
-    let inner = bench.make_dir(dir, b"d", owner()).unwrap();
+    let inner = bench.namespace.make_dir(dir, b"d", owner()).unwrap();
     put_in(&bench, inner, b"k", b"k").unwrap();
     cap(&bench, 2 * 4096);
     fail::cfg("rename.follow", "return").unwrap();
-    bench.rename((dir, b"d"), (dir, &[b'd'; 200]), RenameHow::Replace).unwrap();
+    bench.namespace.rename((dir, b"d"), (dir, &[b'd'; 200]), RenameHow::Replace, None).unwrap();
     assert_eq!(put(&bench, b"new", b"new").unwrap_err().kind(), Kind::TenantQuota);
 }
 
@@ -76,10 +79,13 @@ fn blocks_stay_reserved_until_the_records_have_their_longer_keys() {
 fn filling_a_hole_beside_a_block_of_attributes_needs_room() {
     let bench = Bench::new(StoreSettings::default());
     let id = put(&bench, &[b'l'; 200], b"first block").unwrap();
-    bench.truncate(id, 8192).unwrap();
+    bench.editor.truncate(id, 8192).unwrap();
     cap(&bench, 0);
-    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-    assert_eq!(bench.grant(id, &file, 8192).unwrap_err().kind(), Kind::TenantQuota);
+    let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
+    assert_eq!(
+        bench.capacity.grant_space_up_to_offset(id, &file, 8192).unwrap_err().kind(),
+        Kind::TenantQuota
+    );
 }
 
 #[test]
@@ -89,7 +95,12 @@ fn a_truncated_file_keeps_the_grant_for_its_rest_and_its_attributes() {
     let staged = stage(&bench, default_dir(&bench), b"k", b"").unwrap();
     let file = &**staged.file();
     for size_bytes in [65536, 8192, 0] {
-        bench.resize(staged.node(), file, size_bytes, || os::truncate(file, size_bytes)).unwrap();
-        assert_eq!(bench.index().lock().usage_against_store_quota().bytes, size_bytes + 4096);
+        bench
+            .capacity
+            .truncate_and_adjust_space_grant(staged.node(), file, size_bytes, || {
+                os::truncate(file, size_bytes)
+            })
+            .unwrap();
+        assert_eq!(bench.base.index.lock().usage_against_store_quota().bytes, size_bytes + 4096);
     }
 }

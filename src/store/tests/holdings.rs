@@ -13,16 +13,16 @@ use crate::store::metering::verdict::{
 fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
     let bench = of_size(256);
     let node = put(&bench, b"deleted", &VALUE.repeat(3)).unwrap();
-    let _open = bench.keep_open(node);
-    bench.unlink(default_dir(&bench), b"deleted").unwrap();
+    let _open = bench.tree.count_as_open(node);
+    bench.namespace.unlink(default_dir(&bench), b"deleted").unwrap();
     bench.set_tenant_quota(&Tenant::default_tenant(), Some(128 * KIB)).unwrap();
-    let tenant = bench.home(&Tenant::default_tenant()).unwrap().number;
+    let tenant = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap().number;
     let shortage = OpenFileSpaceShortage::AboveQuota;
     for (bytes, expected) in [
         (128 * KIB, FileGrowthVerdict::Proceed),
         (132 * KIB, FileGrowthVerdict::Discard(GrowthRefusalCause::Shortage(shortage))),
     ] {
-        let holdings = bench.meter().snapshot_open_file_space(&BytesByTenant::from([(tenant, bytes)]), None);
+        let holdings = bench.meter.snapshot_open_file_space(&BytesByTenant::from([(tenant, bytes)]), None);
         let edit = FileGrowthFacts {
             tenant,
             bytes,
@@ -39,9 +39,9 @@ fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
 #[test]
 fn a_writer_pays_for_a_reserve_unless_eviction_can_make_the_room() {
     let bench = of_size(8192);
-    bench.make_dir(ROOT, b"guarded", owner()).unwrap();
+    bench.namespace.make_dir(ROOT, b"guarded", owner()).unwrap();
     bench.set_tenant_reserve(&tenant("guarded"), Some(64 * KIB)).unwrap();
-    let writer = bench.home(&Tenant::default_tenant()).unwrap().number;
+    let writer = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap().number;
     let written = BytesByTenant::from([(writer, 1024 * KIB)]);
     let space = os::FsSpace {
         total_bytes: 8192 * KIB,
@@ -50,9 +50,9 @@ fn a_writer_pays_for_a_reserve_unless_eviction_can_make_the_room() {
         available_inodes: 0,
     };
     put(&bench, b"spared", &VALUE.repeat(16)).unwrap();
-    assert!(bench.meter().snapshot_open_file_space(&written, Some(space)).is_any_tenant_refused());
+    assert!(bench.meter.snapshot_open_file_space(&written, Some(space)).is_any_tenant_refused());
     put(&bench, b"evictable", &VALUE.repeat(16)).unwrap();
-    assert!(!bench.meter().snapshot_open_file_space(&written, Some(space)).is_any_tenant_refused());
+    assert!(!bench.meter.snapshot_open_file_space(&written, Some(space)).is_any_tenant_refused());
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_tenant_pays_for_its_deleted_open_files_with_its_own_keys() {
     let bench = of_size(8192);
     bench.set_tenant_quota(&Tenant::default_tenant(), Some(4 * VALUE.len() as u64)).unwrap();
     let [a, b, ..] = [b"a", b"b", b"c", b"d"].map(|name| put(&bench, name, &VALUE).unwrap());
-    let held = [a, b].map(|id| bench.keep_open(id));
+    let held = [a, b].map(|id| bench.tree.count_as_open(id));
     for name in [b"e", b"f", b"g", b"h"] {
         put(&bench, name, &VALUE).unwrap();
     }
@@ -79,11 +79,11 @@ fn a_tenant_cannot_hold_more_than_its_quota_open_although_the_store_has_room() {
                 limits.quota_bytes = Some(4 * VALUE.len() as u64);
                 limits.evict = evict;
             };
-            bench.change_tenant_limits(&Tenant::default_tenant(), limit).unwrap();
+            bench.tenants.change_tenant_limits(&Tenant::default_tenant(), limit).unwrap();
             let mut held = Vec::new();
             let refusal = (0..20u8).map(|n| [b'a' + n]).try_for_each(|name| {
-                held.push(bench.keep_open(put(&bench, &name, &VALUE)?));
-                if unlinks { bench.unlink(default_dir(&bench), &name).map(drop) } else { Ok(()) }
+                held.push(bench.tree.count_as_open(put(&bench, &name, &VALUE)?));
+                if unlinks { bench.namespace.unlink(default_dir(&bench), &name).map(drop) } else { Ok(()) }
             });
             assert_eq!(refusal.map_err(|e| e.kind()), Err(Kind::TenantQuota), "{evict:?}, {unlinks}");
             assert!((3..=5).contains(&held.len()), "{evict:?}, {unlinks}: {}", held.len());

@@ -32,7 +32,12 @@ fn noted(bench: &Bench) -> (String, String) {
 /// Waits until the filesystem's coarse clock has passed the time of the last sync. A value created earlier would seem to
 /// predate that sync, so the store would sync the value individually.
 fn pass_horizon(bench: &Bench) {
-    while bench.syncs(&bench.probe_file().unwrap()).unwrap() {}
+    while bench
+        .base
+        .horizon
+        .must_sync_before_publishing(&bench.writer.create_unlinked_probe_file().unwrap())
+        .unwrap()
+    {}
 }
 
 /// Drops the store and simulates a power loss.
@@ -48,24 +53,24 @@ fn cut_off(bench: &mut Bench) {
 fn what_was_not_synced_is_gone_after_a_loss_of_power_and_only_then() {
     let mut bench = bench(StoreSettings::default());
     put(&bench, b"synced", b"old").unwrap();
-    bench.sync_names().unwrap();
+    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
     pass_horizon(&bench);
     put(&bench, b"new", b"value").unwrap();
-    bench.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
+    bench.namespace.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
     // A daemon crash without a power loss loses nothing.
     bench.reopen();
     assert_eq!(sorted(&bench), ["dir", "new", "synced"]);
-    assert_eq!(bench.status().last_error, None);
+    assert_eq!(bench.reporter.status().last_error, None);
     cut_off(&mut bench);
     assert_eq!(sorted(&bench), ["dir", "synced"]);
-    assert!(bench.status().last_error.unwrap().contains("1 recently written values"));
+    assert!(bench.reporter.status().last_error.unwrap().contains("1 recently written values"));
     bench.sound();
     // The surviving values are kept by later starts.
     bench.reopen();
     assert_eq!(sorted(&bench), ["dir", "synced"]);
     // A clean stop syncs everything.
     put(&bench, b"new", b"value").unwrap();
-    bench.close().unwrap();
+    bench.lifecycle.close().unwrap();
     cut_off(&mut bench);
     assert_eq!(sorted(&bench), ["dir", "new", "synced"]);
 }
@@ -82,10 +87,10 @@ fn what_is_synced_by_itself_or_has_a_checksum_is_kept() {
     }
     let mut bench = bench(StoreSettings::default());
     put(&bench, b"k", b"value").unwrap();
-    let id = bench.child(default_dir(&bench), b"k").unwrap();
-    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
+    let id = bench.records.child(default_dir(&bench), b"k").unwrap();
+    let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     // Sync the published value alone, as fsync(2) does.
-    bench.sync_value(id, &file, false).unwrap();
+    bench.attributes.sync_value(id, &file, false).unwrap();
     cut_off(&mut bench);
     assert_eq!(get(&bench, b"k").unwrap(), b"value");
 }
@@ -94,21 +99,24 @@ fn what_is_synced_by_itself_or_has_a_checksum_is_kept() {
 #[test]
 fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     let mut bench = bench(StoreSettings::default());
-    bench.sync_names().unwrap();
+    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
     pass_horizon(&bench);
     let before = noted(&bench);
     let dir = default_dir(&bench);
     let mut staged = stage(&bench, dir, b"new", b"value").unwrap();
     staged.write_out().unwrap();
-    bench.publish(&mut staged, true).unwrap();
-    bench.sync_value(staged.node(), staged.file(), false).unwrap();
-    bench.end_writing(&staged).unwrap();
+    bench.writer.publish(&mut staged, true).unwrap();
+    bench.attributes.sync_value(staged.node(), staged.file(), false).unwrap();
+    bench.writer.end_edit_of_published(&staged).unwrap();
     let published = put(&bench, b"published", b"value").unwrap();
-    bench.sync_value(published, &std::fs::File::open(bench.record(b"published")).unwrap(), true).unwrap();
+    bench
+        .attributes
+        .sync_value(published, &std::fs::File::open(bench.record(b"published")).unwrap(), true)
+        .unwrap();
     put(&bench, b"other", b"value").unwrap();
     assert_eq!(noted(&bench), before, "the horizon has moved");
-    bench.rename((dir, b"new"), (dir, b"renamed"), os::RenameHow::Replace).unwrap();
-    bench.truncate(published, 3).unwrap();
+    bench.namespace.rename((dir, b"new"), (dir, b"renamed"), os::RenameHow::Replace, None).unwrap();
+    bench.editor.truncate(published, 3).unwrap();
     drop(staged);
     cut_off(&mut bench);
     assert_eq!(sorted(&bench), ["published", "renamed"]);
@@ -132,8 +140,8 @@ fn in_a_store_of_the_first_format_the_horizon_moves_for_a_sync() {
     let before = noted(&bench);
     let mut staged = stage(&bench, default_dir(&bench), b"k", b"value").unwrap();
     staged.write_out().unwrap();
-    bench.publish(&mut staged, false).unwrap();
-    bench.sync_value(staged.node(), staged.file(), false).unwrap();
+    bench.writer.publish(&mut staged, false).unwrap();
+    bench.attributes.sync_value(staged.node(), staged.file(), false).unwrap();
     let packed = os::xattr_get(&**staged.file(), record::XATTR, 4096).unwrap().unwrap();
     assert!(!record::Record::decode(&packed).unwrap().synced);
     assert_ne!(noted(&bench), before);
@@ -156,7 +164,7 @@ fn a_change_of_durability_believes_no_more_than_was_synced() {
             (Durability::Rename, b"rename"),
         ] {
             if clean {
-                bench.close().unwrap();
+                bench.lifecycle.close().unwrap();
             }
             bench.settings.durability = durability;
             bench.reopen();
@@ -177,9 +185,9 @@ fn who_writes_longer_than_the_horizon_rests_is_synced() {
     let bench = bench(StoreSettings::default());
     pass_horizon(&bench);
     let staged = stage(&bench, default_dir(&bench), b"slow", b"value").unwrap();
-    assert!(!bench.syncs(staged.file()).unwrap());
-    bench.sync_names().unwrap();
-    assert!(bench.syncs(staged.file()).unwrap());
+    assert!(!bench.base.horizon.must_sync_before_publishing(staged.file()).unwrap());
+    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+    assert!(bench.base.horizon.must_sync_before_publishing(staged.file()).unwrap());
 }
 
 /// After a power loss, an edited file's length may differ from the length in its attribute. The start must then trust
@@ -188,14 +196,14 @@ fn who_writes_longer_than_the_horizon_rests_is_synced() {
 fn a_value_that_was_edited_has_the_length_of_its_file() {
     let mut bench = bench(StoreSettings::default());
     put(&bench, b"k", b"value").unwrap();
-    bench.sync_names().unwrap();
+    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
     bench.drop_store();
     let file = std::fs::OpenOptions::new().write(true).open(bench.record(b"k")).unwrap();
     file.write_all_at(b"more", 5).unwrap();
     bench.open();
     assert_eq!(get(&bench, b"k"), None, "nothing but a loss of power explains it");
     put(&bench, b"k", b"value").unwrap();
-    bench.sync_names().unwrap();
+    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
     bench.drop_store();
     let file = std::fs::OpenOptions::new().write(true).open(bench.record(b"k")).unwrap();
     file.write_all_at(b"more", 5).unwrap();

@@ -13,8 +13,10 @@ use crate::format::record::{Record, XATTR};
 use crate::ledger::Pending;
 use crate::os;
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::legacy::import::{ImportOptions, ImportSummary, import};
-use crate::store::legacy::{Layout, TenantMap, Tree};
+use crate::store::importing::copying::{ImportOptions, ImportSummary};
+use crate::store::mooncake::entry::Layout;
+use crate::store::mooncake::tenant_map::TenantMap;
+use crate::store::mooncake::tree::Tree;
 
 fn settings() -> StoreSettings {
     StoreSettings { evicts: false, ..StoreSettings::default() }
@@ -26,7 +28,7 @@ fn quota(size_bytes: Option<u64>, max_keys: Option<u64>) -> StoreSettings {
 
 fn import_from(store: &Arc<Store>, dir: &Path, replace: bool) -> Result<ImportSummary> {
     let tree = Tree::open(dir, Path::new(FSDIR), TenantMap::default())?;
-    import(store, &tree, ImportOptions { replace }, &mut |_, _, _| {})
+    store.importer.import(&tree, ImportOptions { replace }, &mut |_, _, _| {})
 }
 
 /// Imports `dir` and asserts that no problem is reported. Returns the counts of imported and already present values.
@@ -45,7 +47,7 @@ fn words(summary: &ImportSummary) -> Vec<(String, &'static str)> {
 }
 
 fn value_of(store: &Store, name: &str, key_bytes: &[u8]) -> Option<Vec<u8>> {
-    store.find_key(&tenant(name), &key(key_bytes)).unwrap().and_then(|id| read(store, id))
+    store.records.find_key(&tenant(name), &key(key_bytes)).unwrap().and_then(|id| read(store, id))
 }
 
 fn sha256(bytes: &[u8]) -> String {
@@ -67,7 +69,7 @@ fn assert_the_26(store: &Store) {
             assert_eq!(sha256(&value), vector["value_sha256"].as_str().unwrap(), "{name:?}");
         }
     }
-    assert_eq!(store.usage(None).1, 26);
+    assert_eq!(store.quotas.usage(None).1, 26);
 }
 
 #[test]
@@ -81,7 +83,7 @@ fn what_the_released_program_wrote_arrives_and_is_there() {
     assert_eq!(import_all(&bench, &dir), (0, 26));
     bench.close_and_reopen();
     assert_the_26(&bench);
-    assert_eq!(bench.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), 0);
+    assert_eq!(bench.base.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), 0);
     let served = tree(&bench);
     bench.reopen();
     assert_eq!(tree(&bench), served, "the disk says otherwise than the checkpoint");
@@ -143,9 +145,9 @@ fn a_key_with_another_content_is_kept_until_replaced() {
     let bench = Bench::new(settings());
     put(&bench, b"shorter", b"our").unwrap();
     let pinned = put(&bench, b"other", b"ours!!").unwrap();
-    bench.set_pinned(pinned, true).unwrap();
+    bench.attributes.set_pinned(pinned, true).unwrap();
     put(&bench, b"same", b"theirs").unwrap();
-    bench.make_symlink(default_dir(&bench), b"link", b"theirs", owner()).unwrap();
+    bench.namespace.make_symlink(default_dir(&bench), b"link", b"theirs", owner()).unwrap();
     let summary = import_from(&bench, dir.path(), false).unwrap();
     assert_eq!((summary.imported, summary.already_there, summary.differing()), (0, 1, 3));
     let mut expected: Vec<_> = paths[..3].iter().map(|p| p.escape_ascii().to_string()).collect();
@@ -159,8 +161,8 @@ fn a_key_with_another_content_is_kept_until_replaced() {
     for k in [&b"shorter"[..], b"other", b"link", b"same"] {
         assert_eq!(get(&bench, k).unwrap(), b"theirs");
     }
-    let id = bench.find_key(&tenant("default"), &key(b"other")).unwrap().unwrap();
-    assert!(bench.is_pinned(id));
+    let id = bench.records.find_key(&tenant("default"), &key(b"other")).unwrap().unwrap();
+    assert!(bench.records.is_pinned(id));
     bench.sound();
 }
 
@@ -178,7 +180,7 @@ fn nothing_is_evicted_and_what_cannot_fit_is_refused_at_once() {
         let refused = import_from(&bench, dir.path(), false).unwrap_err();
         assert_eq!(refused.kind(), kind);
         assert!(refused.to_string().contains("nothing is evicted"), "{refused}");
-        assert_eq!((names(&bench), bench.counters.evicted_keys()), (vec!["ours".to_owned()], 0));
+        assert_eq!((names(&bench), bench.base.counters.evicted_keys()), (vec!["ours".to_owned()], 0));
         bench.sound();
     }
     let bench = Bench::new(settings());
@@ -197,12 +199,12 @@ fn a_store_that_is_over_its_quota_loses_nothing_to_an_import() {
     for n in 0..20 {
         put(&bench, format!("ours{n}").as_bytes(), &[n; 4096]).unwrap();
     }
-    bench.close().unwrap();
+    bench.lifecycle.close().unwrap();
     bench.settings = quota(Some(40 << 10), None);
     bench.reopen();
     assert_eq!(import_from(&bench, dir.path(), false).unwrap_err().kind(), Kind::NoSpace);
-    bench.evict_to_percent(10);
-    assert_eq!((bench.usage(None).1, bench.counters.evicted_keys()), (20, 0));
+    bench.evicting.evict_to_percent(10);
+    assert_eq!((bench.quotas.usage(None).1, bench.base.counters.evicted_keys()), (20, 0));
     bench.sound();
 }
 
@@ -223,12 +225,12 @@ fn an_import_that_runs_out_of_room_keeps_what_it_has() {
     assert_eq!(ended.kind(), Kind::NoSpace);
     assert!(ended.to_string().contains("run it again"), "{ended}");
     bench.sound();
-    let kept = bench.usage(None).1;
-    assert!((1..20).contains(&kept) && bench.counters.evicted_keys() == 0);
-    bench.close().unwrap();
+    let kept = bench.quotas.usage(None).1;
+    assert!((1..20).contains(&kept) && bench.base.counters.evicted_keys() == 0);
+    bench.lifecycle.close().unwrap();
     bench.settings = settings();
     bench.reopen();
-    assert_eq!(bench.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), kept);
+    assert_eq!(bench.base.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), kept);
     assert_eq!(import_all(&bench, dir.path()), (20 - kept, kept));
     bench.sound();
 }
@@ -265,8 +267,8 @@ fn keys_that_no_path_spells_arrive() {
         bench.close_and_reopen();
     }
     // After a scan at the start, a directory owns its path, so a value with the same key is reachable only by key.
-    let pathless_dir = bench.unspelled(&tenant("default")).unwrap();
-    let listed = bench.list(pathless_dir, 0, usize::MAX).unwrap();
+    let pathless_dir = bench.tree.directory_for_non_path_keys(&tenant("default")).unwrap();
+    let listed = bench.tree.list(pathless_dir, 0, usize::MAX).unwrap();
     assert!(listed.iter().any(|e| *e.name == *b"value") && listed.iter().any(|e| *e.name == *b"both"));
     assert_eq!(import_all(&bench, dir.path()), (0, 12));
 }
@@ -349,7 +351,7 @@ fn what_comes_or_changes_behind_an_import_is_told() {
                 .to_vec();
         }
     };
-    let summary = import(&bench, &tree, ImportOptions::default(), write).unwrap();
+    let summary = bench.importer.import(&tree, ImportOptions::default(), write).unwrap();
     written.sort();
     assert_eq!((summary.imported, summary.left()), (12, 2));
     assert_eq!(
@@ -403,8 +405,8 @@ mod steps {
                 dir.record(Layout::Legacy, format!("{name}\0dir{}/k{n}", n % 3).as_bytes(), &[n; 5000]);
             }
             put(&bench, b"ours", b"ours").unwrap();
-            bench.make_dir(default_dir(&bench), b"dir0", owner()).unwrap();
-            let dir0 = bench.find_key(&tenant("default"), &key(b"dir0")).unwrap().unwrap();
+            bench.namespace.make_dir(default_dir(&bench), b"dir0", owner()).unwrap();
+            let dir0 = bench.records.find_key(&tenant("default"), &key(b"dir0")).unwrap().unwrap();
             put_in(&bench, dir0, b"k0", &[0; 5000]).unwrap();
             put_in(&bench, dir0, b"k6", &[99; 5000]).unwrap();
             Rig { dir, bench, _scenario: scenario }
@@ -422,7 +424,7 @@ mod steps {
                 assert_eq!(value, [if n == 6 { 99 } else { n }; 5000], "{step}");
             }
             assert_eq!(value_of(store, "default", b"ours").unwrap(), b"ours");
-            assert_eq!(store.usage(None).1, 13, "{step}");
+            assert_eq!(store.quotas.usage(None).1, 13, "{step}");
             assert_sound(store);
         }
     }

@@ -15,7 +15,9 @@ use tempfile::TempDir;
 use super::{key, tenant};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{self, FSDIR, StorageKey};
-use crate::store::legacy::{Layout, LegacyFile, TenantMap, TenantRule, Tree, TreeEntry, Why};
+use crate::store::mooncake::entry::{Layout, LegacyFile, TreeEntry, Why};
+use crate::store::mooncake::tenant_map::{TenantMap, TenantRule};
+use crate::store::mooncake::tree::Tree;
 use crate::store::threads::walkers::ParallelWalkSettings;
 use crate::sync::Mutex;
 
@@ -70,7 +72,7 @@ impl Written {
 pub(super) fn record(storage_key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let storage_key = StorageKey::new(storage_key).unwrap();
-    legacy::write(&mut bytes, &storage_key, &mut &value[..], value.len() as u64).unwrap();
+    bytes.extend([&legacy::head(&storage_key, value.len() as u64), &value[..]].concat());
     bytes
 }
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 
-use super::legacy::OpenValue;
+use super::reading::get::ReadFrom;
+use super::records::open::OpenValue;
 use super::{NodeId, Owner, ROOT, Staged, Store, StoreRoot};
 use crate::config::StoreSettings;
 use crate::error::{Kind, Result};
@@ -96,24 +97,32 @@ struct Bench {
 }
 
 impl Store {
+    /// Opens a value in place, as a program that goes on to change it.
+    pub(super) fn begin_changing_edit(
+        &self,
+        id: NodeId,
+    ) -> Result<Option<(Arc<std::fs::File>, crate::os::Attr)>> {
+        self.editor.begin_edit(id, None, true).inspect(|_| self.editor.outdate_checksum(id))
+    }
+
     /// Makes a tenant that belongs to the user who runs the tests.
     fn make_own_tenant(&self, name: &[u8], mode: u32) -> Result<NodeId> {
-        self.make_tenant(name, mode, owner().uid, owner().gid)
+        self.tenants.make_tenant(name, mode, owner().uid, owner().gid)
     }
 
     /// Sets a tenant's quota, durably; `None` takes it away.
     pub(super) fn set_tenant_quota(&self, tenant: &Tenant, bytes: Option<u64>) -> Result<()> {
-        self.change_tenant_limits(tenant, |limits| limits.quota_bytes = bytes)
+        self.tenants.change_tenant_limits(tenant, |limits| limits.quota_bytes = bytes)
     }
 
     /// Sets the bytes of a tenant that other tenants cannot evict, durably; `None` takes this reserve away.
     pub(super) fn set_tenant_reserve(&self, tenant: &Tenant, bytes: Option<u64>) -> Result<()> {
-        self.change_tenant_limits(tenant, |limits| limits.reserve_bytes = bytes)
+        self.tenants.change_tenant_limits(tenant, |limits| limits.reserve_bytes = bytes)
     }
 
     /// Sets how long a tenant's keys live after their last change, durably; `None` is for ever.
     pub(super) fn set_tenant_ttl(&self, tenant: &Tenant, seconds: Option<u64>) -> Result<()> {
-        self.change_tenant_limits(tenant, |limits| limits.ttl_seconds = seconds)
+        self.tenants.change_tenant_limits(tenant, |limits| limits.ttl_seconds = seconds)
     }
 }
 
@@ -161,10 +170,10 @@ impl Bench {
     /// Opens the store and waits for the start's background work, which could otherwise run at any point in the test.
     fn open(&mut self) {
         self.store = Some(open_when_free(&self.root(), &self.settings).unwrap());
-        while !crate::step::is_single_threaded() && *self.periodic_task_runner().keeper_rounds.lock() == 0 {
+        while !crate::step::is_single_threaded() && *self.keeper.keeper_rounds.lock() == 0 {
             std::thread::yield_now();
         }
-        self.removal_component().ownership_proof_task().join();
+        self.removing.ownership_proof_task().join();
     }
 
     /// Drops the store without a clean stop, and waits until its background threads have released the lock.
@@ -183,7 +192,7 @@ impl Bench {
     }
 
     fn close_and_reopen(&mut self) {
-        self.close().unwrap();
+        self.lifecycle.close().unwrap();
         self.reopen();
     }
 
@@ -220,9 +229,13 @@ fn assert_sound(store: &Store) {
 #[track_caller]
 fn assert_sound_with(store: &Store, legacy_bytes: u64) {
     // Pause the background eviction thread: in mid-eviction a record is already deleted but still counted as usage.
-    let _idle = store.periodic_task_runner().keeper_rounds.lock();
-    assert_eq!(store.check(), [""; 0]);
-    assert_eq!(store.usage(None).0, disk_bytes(store.path()) + legacy_bytes, "usage differs from the files");
+    let _idle = store.keeper.keeper_rounds.lock();
+    assert_eq!(store.tree.check_index_consistency(), [""; 0]);
+    assert_eq!(
+        store.quotas.usage(None).0,
+        disk_bytes(store.path()) + legacy_bytes,
+        "usage differs from the files"
+    );
     assert_eq!(names_in(&store.path().join("data/.staging")), [""; 0]);
 }
 
@@ -230,7 +243,7 @@ fn assert_sound_with(store: &Store, legacy_bytes: u64) {
 /// records are the tenant's without opening any.
 #[track_caller]
 fn assert_known(store: &Store) {
-    for tenant_epoch in store.records().tenant_epochs_in(&Scope::Global) {
+    for tenant_epoch in store.records.tenant_epochs_in(&Scope::Global) {
         let levels = |entries: Vec<os::DirEntry>| entries.into_iter().map(|e| e.name);
         for upper in levels(tenant_epoch.dir.entries().unwrap()) {
             let dir = tenant_epoch.dir.open_dir_if_any(&upper).unwrap().unwrap();
@@ -301,12 +314,12 @@ fn free_shard(epoch: &Path, name: &str) -> PathBuf {
 }
 
 fn default_dir(store: &Store) -> NodeId {
-    store.tenant_node(&Tenant::default_tenant()).unwrap()
+    store.tree.tenant_node(&Tenant::default_tenant()).unwrap()
 }
 
 /// Stages a value below a directory.
 fn stage(store: &Arc<Store>, parent: NodeId, name: &[u8], value: &[u8]) -> Result<Staged> {
-    let staged = store.stage(parent, name, RecordKind::File, owner())?;
+    let staged = store.writer.stage(parent, name, RecordKind::File, owner())?;
     (&**staged.file()).write_all(value).unwrap();
     Ok(staged)
 }
@@ -314,7 +327,7 @@ fn stage(store: &Arc<Store>, parent: NodeId, name: &[u8], value: &[u8]) -> Resul
 /// Publishes a value below a directory.
 fn put_in(store: &Arc<Store>, parent: NodeId, name: &[u8], value: &[u8]) -> Result<NodeId> {
     let mut staged = stage(store, parent, name, value)?;
-    store.publish(&mut staged, false)?;
+    store.writer.publish(&mut staged, false)?;
     Ok(staged.node())
 }
 
@@ -324,7 +337,7 @@ fn put(store: &Arc<Store>, name: &[u8], value: &[u8]) -> Result<NodeId> {
 }
 
 fn read(store: &Store, id: NodeId) -> Option<Vec<u8>> {
-    let OpenValue { mut file, span, .. } = store.open_value(id, None).unwrap()?;
+    let OpenValue { mut file, span, .. } = store.reader.open_value(id, None, ReadFrom::PageCache).unwrap()?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).unwrap();
     Some(match span {
@@ -335,12 +348,12 @@ fn read(store: &Store, id: NodeId) -> Option<Vec<u8>> {
 
 /// The value of a key of tenant `default`; `None` is a miss.
 fn get(store: &Store, name: &[u8]) -> Option<Vec<u8>> {
-    store.find_key(&Tenant::default_tenant(), &key(name)).unwrap().and_then(|id| read(store, id))
+    store.records.find_key(&Tenant::default_tenant(), &key(name)).unwrap().and_then(|id| read(store, id))
 }
 
 /// Names of the values of tenant `default` itself, in the order of the directory.
 fn names(store: &Store) -> Vec<String> {
-    let listed = store.list(default_dir(store), 0, usize::MAX).unwrap();
+    let listed = store.tree.list(default_dir(store), 0, usize::MAX).unwrap();
     listed.iter().map(|e| String::from_utf8_lossy(e.name).into_owned()).collect()
 }
 
@@ -355,7 +368,7 @@ enum Content {
 /// Everything that the store serves, by tenant and path.
 fn tree(store: &Store) -> BTreeMap<(String, Vec<u8>), Content> {
     let mut found = BTreeMap::new();
-    for entry in store.list(ROOT, 0, usize::MAX).unwrap().iter() {
+    for entry in store.tree.list(ROOT, 0, usize::MAX).unwrap().iter() {
         let name = String::from_utf8_lossy(entry.name).into_owned();
         descend(store, &name, entry.node, b"", &mut found);
     }
@@ -369,16 +382,16 @@ fn descend(
     at: &[u8],
     found: &mut BTreeMap<(String, Vec<u8>), Content>,
 ) {
-    for entry in store.list(dir, 0, usize::MAX).unwrap().iter() {
+    for entry in store.tree.list(dir, 0, usize::MAX).unwrap().iter() {
         let path = if at.is_empty() { entry.name.to_vec() } else { [at, b"/", entry.name].concat() };
         let content = match entry.kind {
             RecordKind::Directory => {
                 descend(store, tenant, entry.node, &path, found);
                 Content::Dir
             }
-            RecordKind::Symlink => Content::Link(store.read_link(entry.node).unwrap()),
+            RecordKind::Symlink => Content::Link(store.reader.read_link(entry.node).unwrap()),
             RecordKind::File => match read(store, entry.node) {
-                Some(bytes) => Content::Value { bytes, pinned: store.is_pinned(entry.node) },
+                Some(bytes) => Content::Value { bytes, pinned: store.records.is_pinned(entry.node) },
                 None => continue,
             },
         };

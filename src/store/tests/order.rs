@@ -21,20 +21,20 @@ fn with_three_keys(policy: PolicyName) -> Bench {
 fn put_by(bench: &Bench, name: &[u8], value: &[u8], opener: Option<Opener>) {
     let mut staged = stage(bench, default_dir(bench), name, value).unwrap();
     staged.opener = opener;
-    bench.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, false).unwrap();
 }
 
 /// Puts a value by writing a temporary file and renaming it, as many clients do.
 fn put_renamed(bench: &Bench, name: &[u8], value: &[u8]) {
     put_by(bench, b".tmp", value, ONE);
     let dir = default_dir(bench);
-    bench.rename_by((dir, b".tmp"), (dir, name), RenameHow::Replace, ONE).unwrap();
+    bench.namespace.rename((dir, b".tmp"), (dir, name), RenameHow::Replace, ONE).unwrap();
 }
 
 /// Returns the keys in eviction order, next victim first, each with the byte that encodes its use count and queue
 /// (`Heat`).
 fn order(bench: &Bench) -> Vec<(String, u8)> {
-    let index = bench.index().lock();
+    let index = bench.base.index.lock();
     let name = |slot| String::from_utf8(index.at(slot).name.to_vec()).unwrap();
     index.order.all().into_iter().map(|(slot, heat)| (name(slot), heat.byte())).collect()
 }
@@ -60,7 +60,7 @@ fn the_order_survives_a_clean_stop_and_a_walk() {
         assert_eq!(order(&bench), before, "{policy:?}, by the checkpoint");
         bench.close_and_reopen();
         // A scanning start restores the same order from the file `order`.
-        bench.recovery().save_eviction_order().unwrap();
+        bench.recovery.save_eviction_order().unwrap();
         bench.reopen();
         assert_eq!(order(&bench), before, "{policy:?}, by the file");
         bench.sound();
@@ -79,8 +79,8 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
         get(&bench, b"a").unwrap();
         let before = order(&bench);
         // Wait for the background writer, which would use the same temporary file.
-        bench.recovery().join_eviction_order_writer();
-        bench.recovery().save_eviction_order().unwrap();
+        bench.recovery.join_eviction_order_writer();
+        bench.recovery.save_eviction_order().unwrap();
         bench.reopen();
         assert_eq!(order(&bench), before, "{policy:?}");
     }
@@ -91,7 +91,7 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
 fn an_order_of_the_first_version_is_read() {
     let mut bench = used(PolicyName::Lru);
     let expected = order(&bench);
-    bench.recovery().save_eviction_order().unwrap();
+    bench.recovery.save_eviction_order().unwrap();
     let path = bench.root().join(layout::ORDER);
     let bytes = std::fs::read(&path).unwrap();
     let mut first = b"FENCEFS-ORDER-1\n".to_vec();
@@ -147,9 +147,9 @@ fn a_replaced_value_leaves_its_frequency_to_the_next() {
         let [(_, heat)] = order(&bench)[..] else { panic!("one key") };
         assert_eq!(heat & 31, expected);
     }
-    let id = bench.child(default_dir(&bench), b"k").unwrap();
-    bench.unlink(default_dir(&bench), b"k").unwrap();
-    assert!(bench.index().lock().linked(id).is_err());
+    let id = bench.records.child(default_dir(&bench), b"k").unwrap();
+    bench.namespace.unlink(default_dir(&bench), b"k").unwrap();
+    assert!(bench.base.index.lock().linked(id).is_err());
     put_renamed(&bench, b"k", b"value");
     assert_eq!(order(&bench)[0].1 & 31, 1, "what its user deleted is forgotten");
 }
@@ -159,7 +159,7 @@ fn an_evicted_key_comes_back_with_its_frequency() {
     let bench = Bench::new(of_policy(PolicyName::MqChain));
     put(&bench, b"k", b"value").unwrap();
     get(&bench, b"k").unwrap();
-    bench.evict_to_percent(0);
+    bench.evicting.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     put(&bench, b"k", b"value").unwrap();
     assert_eq!(order(&bench)[0].1 & 31, 3);

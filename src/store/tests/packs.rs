@@ -9,8 +9,9 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::format::legacy::FSDIR;
-use crate::store::legacy::import::{ImportOptions, ImportSummary, import};
-use crate::store::legacy::{TenantMap, TenantRule, Tree};
+use crate::store::importing::copying::{ImportOptions, ImportSummary};
+use crate::store::mooncake::tenant_map::{TenantMap, TenantRule};
+use crate::store::mooncake::tree::Tree;
 
 /// Unpacks the fixture archive `name` into a temporary directory.
 pub(super) fn unpacked(name: &str) -> TempDir {
@@ -54,11 +55,11 @@ fn settings() -> StoreSettings {
 fn import_from(store: &Arc<Store>, dir: &Path, rules: &[&str]) -> Result<ImportSummary> {
     let rules = rules.iter().map(|word| TenantRule::parse(word.as_ref()).unwrap());
     let tree = Tree::open(dir, Path::new(FSDIR), TenantMap::new(rules).unwrap())?;
-    import(store, &tree, ImportOptions::default(), &mut |_, _, _| {})
+    store.importer.import(&tree, ImportOptions::default(), &mut |_, _, _| {})
 }
 
 fn value_of(store: &Store, name: &str, key_bytes: &[u8]) -> Option<Vec<u8>> {
-    store.find_key(&tenant(name), &key(key_bytes)).ok()?.and_then(|id| read(store, id))
+    store.records.find_key(&tenant(name), &key(key_bytes)).ok()?.and_then(|id| read(store, id))
 }
 
 /// Asserts that the store has the 40 values that Mooncake was given when the fixtures were made.
@@ -68,7 +69,7 @@ pub(super) fn assert_the_40(store: &Store) {
         let value = value_of(store, "default", format!("x/{n}").as_bytes());
         assert_eq!(value, Some(format!("value-{n}-").repeat(20).into_bytes()), "x/{n}");
     }
-    assert_eq!(store.usage(None).1, 40);
+    assert_eq!(store.quotas.usage(None).1, 40);
 }
 
 /// Summarises each problem that an import reports: its path, offset, kind, and whether a value was left unimported.
@@ -135,7 +136,7 @@ fn tenants_of_one_bucket_get_their_keys_and_the_latest_bucket_counts() {
 #[test]
 fn packs_stand_beside_records() {
     let dir = super::legacy_tree::Written::new();
-    dir.record(crate::store::legacy::Layout::Legacy, b"a\0k", b"record");
+    dir.record(crate::store::mooncake::entry::Layout::Legacy, b"a\0k", b"record");
     write_bucket(dir.path(), 1, &[(b"a\0k", b"packed"), (b"a\0l", b"alone")]);
     let bench = Bench::new(settings());
     let summary = import_from(&bench, dir.path(), &[]).unwrap();

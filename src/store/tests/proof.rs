@@ -19,25 +19,25 @@ fn the_records_of_a_tenant_stay_known() {
         put_in(&bench, dir, format!("k{n}").as_bytes(), &[n; 300]).unwrap();
     }
     put_in(&bench, dir, b"k1", b"replaced").unwrap();
-    bench.rename((dir, b"k2"), (dir, b"k3"), RenameHow::Replace).unwrap();
-    bench.rename((dir, b"k4"), (dir, b"moved"), RenameHow::NoReplace).unwrap();
-    bench.rename((dir, b"k5"), (dir, b"k6"), RenameHow::Exchange).unwrap();
-    bench.unlink(dir, b"k7").unwrap();
-    let sub = bench.child(dir, b"sub").unwrap();
-    bench.remove_dir(sub, b"empty").unwrap();
-    bench.truncate(bench.child(dir, b"k8").unwrap(), 7).unwrap();
-    assert!(bench.evictor().evict_keys_to_free_inodes(3, EvictionRequester::Keeper) > 0);
+    bench.namespace.rename((dir, b"k2"), (dir, b"k3"), RenameHow::Replace, None).unwrap();
+    bench.namespace.rename((dir, b"k4"), (dir, b"moved"), RenameHow::NoReplace, None).unwrap();
+    bench.namespace.rename((dir, b"k5"), (dir, b"k6"), RenameHow::Exchange, None).unwrap();
+    bench.namespace.unlink(dir, b"k7").unwrap();
+    let sub = bench.records.child(dir, b"sub").unwrap();
+    bench.namespace.remove_dir(sub, b"empty").unwrap();
+    bench.editor.truncate(bench.records.child(dir, b"k8").unwrap(), 7).unwrap();
+    assert!(bench.evicting.evict_keys_to_free_inodes(3, EvictionRequester::Keeper) > 0);
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);
     // Without a clean stop, the next start scans every record, so the ownership checksums cover all of them again.
     bench.reopen();
     assert_known(&bench);
-    put_in(&bench, bench.tenant_node(&tenant("a")).unwrap(), b"k1", b"again").unwrap();
+    put_in(&bench, bench.tree.tenant_node(&tenant("a")).unwrap(), b"k1", b"again").unwrap();
     assert_known(&bench);
-    bench.prove_ownership(&of_tenant("a", 1).scope).unwrap();
-    bench.remove(&of_tenant("a", 1)).unwrap();
-    bench.open_scope(&of_tenant("a", 1).scope, of_tenant("a", 1).generation).unwrap();
+    bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap();
+    bench.removing.remove(&of_tenant("a", 1)).unwrap();
+    bench.removing.open_scope(&of_tenant("a", 1).scope, of_tenant("a", 1).generation).unwrap();
     assert_known(&bench);
     bench.sound();
 }
@@ -47,16 +47,16 @@ fn the_records_of_a_tenant_stay_known() {
 fn a_proof_is_remembered() {
     let bench = Bench::new(StoreSettings::default());
     // Stop the background thread, which would verify the records too.
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     fill(&bench, "a");
-    let tenant_epoch = bench.home(&tenant("a")).unwrap();
+    let tenant_epoch = bench.records.tenant_epoch(&tenant("a")).unwrap();
     for path in records(&bench.root()) {
         let name = path.file_name().unwrap().as_encoded_bytes();
         let inode = path.symlink_metadata().unwrap().ino();
         tenant_epoch.known.subtract_record(Digest::parse(name).unwrap(), inode);
     }
     assert_eq!((0..=u16::MAX).filter(|shard| tenant_epoch.known.checksum_of_shard(*shard) != 0).count(), 0);
-    bench.prove_ownership(&of_tenant("a", 1).scope).unwrap();
+    bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap();
     assert_known(&bench);
 }
 
@@ -68,11 +68,11 @@ impl Looks<'_> {
     /// Walks the tenant `name` as a removal does to check that all files are the tenant's. Returns the numbers of records
     /// read, foreign files found, and shards listed.
     fn of(bench: &Bench, name: &str) -> (usize, usize, usize) {
-        let tenant_epoch = bench.home(&tenant(name)).unwrap();
+        let tenant_epoch = bench.records.tenant_epoch(&tenant(name)).unwrap();
         let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
         let walk = |dir: &Dir| {
             EpochDir { dir, tenant: &tenant_epoch.tenant, shards: tenant_epoch.shards, display_path: name }
-                .walk(&bench.removal_component().parallel_walk_settings(), &looks)
+                .walk(&bench.removing.parallel_walk_settings(), &looks)
         };
         tenant_epoch.dir.with(walk).unwrap();
         let uppers = tenant_epoch.dir.entries().unwrap().len();
@@ -128,9 +128,12 @@ fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
     let (looked_into, strangers) = looks();
     assert!(looked_into < 5, "{looked_into}");
     assert_eq!(strangers, 1);
-    assert_eq!(bench.prove_ownership(&of_tenant("a", 1).scope).unwrap_err().kind(), Kind::UnprovenOwnership);
+    assert_eq!(
+        bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err().kind(),
+        Kind::UnprovenOwnership
+    );
     // A removal that is already accepted quarantines the foreign record.
-    bench.remove(&of_tenant("a", 1)).unwrap();
+    bench.removing.remove(&of_tenant("a", 1)).unwrap();
     let aside = bench.root().join("data/.quarantine");
     let kept: Vec<_> =
         names_in(&aside).iter().map(|name| aside.join(name).metadata().unwrap().ino()).collect();
@@ -157,7 +160,7 @@ fn a_proof_costs_no_more_for_more_keys() {
         }
         assert!(Looks::of(&bench, "a").2 > 0);
         rest(&mut bench, &|bench| {
-            bench.removal_component().refresh_ownership_checksums(&bench.home(&tenant("a")).unwrap())
+            bench.removing.refresh_ownership_checksums(&bench.records.tenant_epoch(&tenant("a")).unwrap())
         });
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }
@@ -169,7 +172,7 @@ fn a_proof_costs_no_more_for_more_keys() {
     // A foreign file added afterwards is still found.
     let shard = records(&bench.root()).pop().unwrap().parent().unwrap().to_owned();
     std::fs::write(shard.join("notes"), "mine").unwrap();
-    let refused = bench.prove_ownership(&of_tenant("a", 1).scope).unwrap_err();
+    let refused = bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err();
     assert_eq!(refused.kind(), Kind::UnprovenOwnership);
     assert!(refused.to_string().contains("notes"), "{refused}");
     let (_, strangers, listed) = Looks::of(&bench, "a");

@@ -29,17 +29,17 @@ fn a_value_is_found_while_it_is_being_renamed() {
     let id = put(&bench, b"a", b"value").unwrap();
     let dir = default_dir(&bench);
     let find = move |store: &Store| {
-        assert!(store.open_value(id, None).unwrap().is_some());
-        assert!(store.attr(id).unwrap().is_some());
-        let (file, _) = store.begin_edit(id).unwrap().unwrap();
-        store.end_edit(id, &file).unwrap();
-        store.set_pinned(id, true).unwrap();
-        assert!(store.attribute_file(id).unwrap().is_some());
+        assert!(store.reader.open_value(id, None, ReadFrom::PageCache).unwrap().is_some());
+        assert!(store.tree.attr(id).unwrap().is_some());
+        let (file, _) = store.begin_changing_edit(id).unwrap().unwrap();
+        store.editor.end_edit(id, &file).unwrap();
+        store.attributes.set_pinned(id, true).unwrap();
+        assert!(store.attributes.open_record_for_attributes(id).unwrap().is_some());
     };
     beside(&bench, find, || {
         for _ in 0..3000 {
-            bench.rename((dir, b"a"), (dir, b"b"), RenameHow::Replace).unwrap();
-            bench.rename((dir, b"b"), (dir, b"a"), RenameHow::Replace).unwrap();
+            bench.namespace.rename((dir, b"a"), (dir, b"b"), RenameHow::Replace, None).unwrap();
+            bench.namespace.rename((dir, b"b"), (dir, b"a"), RenameHow::Replace, None).unwrap();
         }
     });
     assert_eq!(get(&bench, b"a").unwrap(), b"value");
@@ -55,10 +55,10 @@ fn a_look_during_an_exchange_counts_the_right_file() {
     let a = put(&bench, b"a", &small).unwrap();
     put(&bench, b"b", &large).unwrap();
     let dir = default_dir(&bench);
-    let look = move |store: &Store| assert_eq!(store.attr(a).unwrap().unwrap().attr.size_bytes, 10);
+    let look = move |store: &Store| assert_eq!(store.tree.attr(a).unwrap().unwrap().attr.size_bytes, 10);
     beside(&bench, look, || {
         for _ in 0..3000 {
-            bench.rename((dir, b"a"), (dir, b"b"), RenameHow::Exchange).unwrap();
+            bench.namespace.rename((dir, b"a"), (dir, b"b"), RenameHow::Exchange, None).unwrap();
         }
     });
     bench.sound();
@@ -77,7 +77,7 @@ fn a_value_and_a_directory_of_one_name() {
                 Ok(_) => {
                     published += 1;
                     // The unlink must succeed: while the value has the name, the other thread's mkdir cannot take it.
-                    let gone = store.unlink(dir, b"x");
+                    let gone = store.namespace.unlink(dir, b"x");
                     assert!(gone.is_ok(), "{gone:?}");
                 }
                 Err(e) => assert_eq!(e.kind(), Kind::IsDirectory),
@@ -86,8 +86,8 @@ fn a_value_and_a_directory_of_one_name() {
         published
     });
     for _ in 0..2000 {
-        match bench.make_dir(dir, b"x", owner()) {
-            Ok(_) => bench.remove_dir(dir, b"x").unwrap(),
+        match bench.namespace.make_dir(dir, b"x", owner()) {
+            Ok(_) => bench.namespace.remove_dir(dir, b"x").unwrap(),
             Err(e) => assert_eq!(e.kind(), Kind::Exists),
         }
     }
@@ -103,11 +103,11 @@ fn a_key_is_locked_while_its_attributes_change() {
     let bench = Bench::new(StoreSettings::default());
     let store: &Arc<Store> = &bench;
     let value = put(store, b"value", b"value").unwrap();
-    let directory = store.make_dir(default_dir(store), b"directory", owner()).unwrap();
+    let directory = store.namespace.make_dir(default_dir(store), b"directory", owner()).unwrap();
     for id in [value, directory] {
-        let try_lock = || crate::at_once::run_without_blocking(|| store.records().lock_key(id).map(drop));
+        let try_lock = || crate::at_once::run_without_blocking(|| store.records.lock_key(id).map(drop));
         let is_locked = || std::thread::scope(|scope| scope.spawn(try_lock).join().unwrap().is_err());
-        assert!(store.attributes().change_record_and_update_usage(id, |_| Ok(is_locked())).unwrap());
+        assert!(store.attributes.change_record_and_update_usage(id, |_| Ok(is_locked())).unwrap());
         assert!(!is_locked());
     }
 }

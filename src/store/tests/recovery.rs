@@ -33,9 +33,9 @@ fn only_good(mut bench: Bench, quarantined: u64) {
         assert_eq!(names(&bench), ["good"]);
         assert_eq!(get(&bench, b"good").unwrap(), b"good");
         assert_eq!(get(&bench, b"bad"), None);
-        assert_eq!(bench.counters.quarantined.load(Ordering::Relaxed), expected);
+        assert_eq!(bench.base.counters.quarantined.load(Ordering::Relaxed), expected);
         assert_eq!(names_in(&bench.root().join("data/.quarantine")).len() as u64, quarantined);
-        assert_eq!(bench.check(), [""; 0]);
+        assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
         bench.reopen();
     }
     // The key can be written again.
@@ -156,12 +156,12 @@ fn a_record_that_is_spoiled_while_the_store_is_open_is_a_miss() {
             spoil(&bench.record(b"bad"));
             if look {
                 // Reading a damaged record's attributes may not detect the damage, but must not fail.
-                bench.attr(bad).unwrap();
+                bench.tree.attr(bad).unwrap();
             }
             assert_eq!(get(&bench, b"bad"), None, "case {n}");
             assert_eq!(get(&bench, b"good").unwrap(), b"good");
-            assert_eq!(bench.counters.quarantined.load(Ordering::Relaxed), quarantined, "case {n}");
-            assert_eq!(bench.check(), [""; 0]);
+            assert_eq!(bench.base.counters.quarantined.load(Ordering::Relaxed), quarantined, "case {n}");
+            assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
         }
     }
 }
@@ -211,9 +211,9 @@ fn strangers_are_left_at_every_level() {
         bench.open();
         assert_eq!(tree(&bench).len(), 1);
         assert_eq!(get(&bench, b"good").unwrap(), b"good");
-        assert_eq!((bench.check(), bench.usage(None).1), (vec![], 1));
-        assert_eq!(bench.counters.quarantined.load(Ordering::Relaxed), 0);
-        assert_eq!(bench.remove_tenant(b"default").unwrap_err().kind(), Kind::NotPermitted);
+        assert_eq!((bench.tree.check_index_consistency(), bench.quotas.usage(None).1), (vec![], 1));
+        assert_eq!(bench.base.counters.quarantined.load(Ordering::Relaxed), 0);
+        assert_eq!(bench.tenants.remove_tenant(b"default").unwrap_err().kind(), Kind::NotPermitted);
         bench.drop_store();
         for path in &planted {
             assert!(path.symlink_metadata().is_ok(), "{} is gone", path.display());
@@ -228,12 +228,12 @@ fn a_tenant_with_a_stranger_is_not_removed_and_still_takes_values() {
     let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     let note = bench.root().join("data/t/t/note.txt");
     fs::write(&note, "mine").unwrap();
-    assert_eq!(bench.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
+    assert_eq!(bench.tenants.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
     let id = put_in(&bench, node, b"k", b"v").unwrap();
     assert_eq!(read(&bench, id).unwrap(), b"v");
-    bench.unlink(node, b"k").unwrap();
+    bench.namespace.unlink(node, b"k").unwrap();
     fs::remove_file(note).unwrap();
-    bench.remove_tenant(b"t").unwrap();
+    bench.tenants.remove_tenant(b"t").unwrap();
     assert!(!bench.root().join("data/t/t").exists());
     bench.sound();
 }
@@ -242,7 +242,7 @@ fn a_tenant_with_a_stranger_is_not_removed_and_still_takes_values() {
 fn a_value_that_was_being_edited_takes_its_length_from_the_file() {
     let mut bench = Bench::new(StoreSettings::default());
     let id = put(&bench, b"k", b"0123").unwrap();
-    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
+    let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     file.write_all_at(b"grown", 10_000).unwrap();
     drop(file);
     bench.drop_store();
@@ -256,7 +256,7 @@ fn a_value_that_was_being_edited_takes_its_length_from_the_file() {
     File::options().write(true).open(bench.record(b"k")).unwrap().set_len(5).unwrap();
     bench.open();
     assert_eq!(get(&bench, b"k"), None);
-    assert_eq!(bench.counters.quarantined.load(Ordering::Relaxed), 1);
+    assert_eq!(bench.base.counters.quarantined.load(Ordering::Relaxed), 1);
 }
 
 /// After a tenant's directories are deleted from under the open store, new writes still succeed.
@@ -270,38 +270,38 @@ fn directories_that_are_taken_away_are_made_again() {
         let mut begun = stage(&bench, dir, b"begun", b"begun").unwrap();
         std::fs::remove_dir_all(if n == 1 { top.clone() } else { top.join("0") }).unwrap();
         assert_eq!(read(&bench, old), None);
-        bench.publish(&mut begun, false).unwrap();
+        bench.writer.publish(&mut begun, false).unwrap();
         assert_eq!(read(&bench, begun.node()).unwrap(), b"begun");
         let new = put_in(&bench, dir, b"new", b"new").unwrap();
         assert_eq!(read(&bench, new).unwrap(), b"new");
-        let below = bench.make_dir(dir, format!("d{n}").as_bytes(), owner()).unwrap();
+        let below = bench.namespace.make_dir(dir, format!("d{n}").as_bytes(), owner()).unwrap();
         put_in(&bench, below, b"deep", b"deep").unwrap();
     }
     for name in ["d0", "d1"] {
         // The deleted values become misses when they are opened.
-        let below = bench.child(dir, name.as_bytes()).unwrap();
-        assert_eq!(read(&bench, bench.child(below, b"deep").unwrap()), None);
+        let below = bench.records.child(dir, name.as_bytes()).unwrap();
+        assert_eq!(read(&bench, bench.records.child(below, b"deep").unwrap()), None);
     }
     assert_eq!(
         std::os::unix::fs::PermissionsExt::mode(&top.metadata().unwrap().permissions()) & 0o777,
         0o750
     );
     bench.reopen();
-    let dir = bench.tenant_node(&tenant("a")).unwrap();
-    assert_eq!(read(&bench, bench.child(dir, b"new").unwrap()).unwrap(), b"new");
+    let dir = bench.tree.tenant_node(&tenant("a")).unwrap();
+    assert_eq!(read(&bench, bench.records.child(dir, b"new").unwrap()).unwrap(), b"new");
 }
 
 #[test]
 fn a_directory_without_a_record_does_not_inherit_its_parents_times() {
     let mut bench = Bench::new(StoreSettings::default());
-    let outer = bench.make_dir(default_dir(&bench), b"outer", owner()).unwrap();
-    let inner = bench.make_dir(outer, b"inner", owner()).unwrap();
+    let outer = bench.namespace.make_dir(default_dir(&bench), b"outer", owner()).unwrap();
+    let inner = bench.namespace.make_dir(outer, b"inner", owner()).unwrap();
     put_in(&bench, inner, b"k", b"value").unwrap();
     bench.drop_store();
     fs::remove_file(record_path(&bench.root(), "default", b"outer/inner", RecordKind::Directory)).unwrap();
     let start = os::Timespec::now();
     bench.open();
-    let outer = bench.child(default_dir(&bench), b"outer").unwrap();
-    let attr = bench.attr(bench.child(outer, b"inner").unwrap()).unwrap().unwrap().attr;
+    let outer = bench.records.child(default_dir(&bench), b"outer").unwrap();
+    let attr = bench.tree.attr(bench.records.child(outer, b"inner").unwrap()).unwrap().unwrap().attr;
     assert!(attr.atime.min(attr.mtime).min(attr.ctime) >= start, "{attr:?}");
 }

@@ -21,29 +21,29 @@ pub(super) fn global(generation: u64) -> Pending {
 /// Runs a removal, and then lets its tenants accept writes again.
 #[track_caller]
 fn remove(store: &Arc<Store>, removal: &Pending) {
-    store.remove(removal).unwrap();
-    store.open_scope(&removal.scope, removal.generation).unwrap();
+    store.removing.remove(removal).unwrap();
+    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 /// Fills the tenant `name`, creating it if needed, with a value, a value in a directory, an empty directory, a symlink
 /// and a pinned value. Returns the tenant's node.
 pub(super) fn fill(store: &Arc<Store>, name: &str) -> NodeId {
-    let dir = match store.tenant_node(&tenant(name)) {
+    let dir = match store.tree.tenant_node(&tenant(name)) {
         Ok(dir) => dir,
         Err(_) => store.make_own_tenant(name.as_bytes(), 0o2750).unwrap(),
     };
     put_in(store, dir, b"value", format!("value of {name}").as_bytes()).unwrap();
-    let sub = store.make_dir(dir, b"sub", owner()).unwrap();
+    let sub = store.namespace.make_dir(dir, b"sub", owner()).unwrap();
     put_in(store, sub, b"deep", &[7; 20_000]).unwrap();
-    store.make_dir(sub, b"empty", owner()).unwrap();
-    store.make_symlink(dir, b"link", b"value", owner()).unwrap();
+    store.namespace.make_dir(sub, b"empty", owner()).unwrap();
+    store.namespace.make_symlink(dir, b"link", b"value", owner()).unwrap();
     let pinned = put_in(store, dir, b"pinned", b"pinned").unwrap();
-    store.set_pinned(pinned, true).unwrap();
+    store.attributes.set_pinned(pinned, true).unwrap();
     dir
 }
 
 pub(super) fn status_of(store: &Arc<Store>, name: &str) -> (u64, &'static str, u64, u64) {
-    let status = store.status().tenants.into_iter().find(|t| t.name == name).unwrap();
+    let status = store.reporter.status().tenants.into_iter().find(|t| t.name == name).unwrap();
     (status.epoch, status.state, status.keys, status.bytes)
 }
 
@@ -60,7 +60,7 @@ fn a_missing_directory_is_an_empty_one() {
         fill(&bench, "b");
         bench.set_tenant_quota(&tenant("a"), Some(1 << 30)).unwrap();
         std::fs::remove_dir_all(bench.root().join("data/t").join(gone)).unwrap();
-        bench.prove_ownership(&of_tenant("a", 1).scope).unwrap();
+        bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap();
         remove(&bench, &removal);
         assert_eq!(status_of(&bench, "a"), (1, "ready", 0, 0), "{gone}");
         assert_eq!(names_in(&bench.root().join("data/t/a")), ["1"], "{gone}");
@@ -71,7 +71,7 @@ fn a_missing_directory_is_an_empty_one() {
         let mut bench = bench;
         bench.close_and_reopen();
         assert_eq!(of(&bench, "a"), [b"value"], "{gone}");
-        assert_eq!(bench.tenant_limits(&tenant("a")).unwrap().quota_bytes, Some(1 << 30), "{gone}");
+        assert_eq!(bench.tree.tenant_limits(&tenant("a")).unwrap().quota_bytes, Some(1 << 30), "{gone}");
     }
 }
 
@@ -84,7 +84,7 @@ fn what_stands_in_the_place_of_a_tenants_directory_is_named() {
     let top = bench.root().join("data/t/a");
     std::fs::remove_dir_all(&top).unwrap();
     std::fs::write(&top, "a file").unwrap();
-    let e = bench.remove(&global(1)).unwrap_err();
+    let e = bench.removing.remove(&global(1)).unwrap_err();
     assert!(e.to_string().contains("data/t/a"), "{e}");
     assert!(!bench.storage().applied().covers(&global(1).scope, global(1).generation));
     std::fs::remove_file(&top).unwrap();
@@ -109,7 +109,7 @@ fn a_mount_inside_a_tenant_is_found_before_anything_changes() {
             report_lack_of("CAP_SYS_ADMIN");
             return;
         }
-        let proven = bench.prove_ownership(&of_tenant("a", 1).scope);
+        let proven = bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope);
         assert!(std::process::Command::new("umount").arg(&at).status().unwrap().success());
         let e = proven.unwrap_err();
         assert_eq!(e.kind(), Kind::UnprovenOwnership, "{e}");
@@ -132,7 +132,7 @@ fn a_refusal_names_its_path_once() {
     let lower = names_in(&epoch.join(&upper)).remove(0);
     let stranger = format!("data/t/a/0/{upper}/{lower}/stranger");
     std::fs::write(bench.root().join(&stranger), "x").unwrap();
-    let said = bench.prove_ownership(&of_tenant("a", 1).scope).unwrap_err().to_string();
+    let said = bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err().to_string();
     assert_eq!(said.matches("stranger").count(), 1, "{said}");
     assert!(said.starts_with(&format!("{stranger} is not proven")), "{said}");
     assert!(said.contains("--logical"), "{said}");
@@ -143,12 +143,13 @@ fn an_acceptance_waits_for_a_slow_kernel_until_the_store_closes() {
     let bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
     fill(&bench, "b");
-    bench.on_accepted(Arc::new(|| false));
-    let events = bench.subscribe();
+    bench.removing.set_removal_accepted_callback(Arc::new(|| false));
+    let events = bench.base.events.subscribe();
     // Holding on to the `Emptied` event simulates a kernel that has not yet dropped the tenant's keys from its cache.
     let accept = |name: &'static str, generation| {
         let store = Arc::clone(&bench);
-        let accepting = std::thread::spawn(move || store.accept_removal(&of_tenant(name, generation)));
+        let accepting =
+            std::thread::spawn(move || store.removing.accept_removal(&of_tenant(name, generation)));
         (accepting, events.iter().find(|event| matches!(event, Event::Emptied { .. })))
     };
     let (slow, cached) = accept("a", 1);
@@ -158,7 +159,7 @@ fn an_acceptance_waits_for_a_slow_kernel_until_the_store_closes() {
     assert!(!slow.is_finished(), "accepted while the kernel still has the keys");
     drop(cached);
     slow.join().unwrap();
-    bench.stop_removals();
+    bench.removing.stop_removals();
     stuck.join().unwrap();
 }
 
@@ -180,13 +181,13 @@ fn a_tenants_removal_takes_what_is_the_tenants_and_nothing_else() {
     assert_eq!(names_in(&bench.root().join("data/t/a/3")), [""; 0]);
     assert_eq!(names_in(&bench.root().join("data/.trash")), [""; 0]);
     // The directory itself stays: the same node, owner, mode and settings.
-    assert_eq!(bench.tenant_node(&tenant("a")).unwrap(), dir);
-    assert_eq!(bench.attr(dir).unwrap().unwrap().attr.mode & 0o7777, 0o2750);
-    assert_eq!(bench.tenant_limits(&tenant("a")).unwrap().quota_bytes, Some(1 << 30));
+    assert_eq!(bench.tree.tenant_node(&tenant("a")).unwrap(), dir);
+    assert_eq!(bench.tree.attr(dir).unwrap().unwrap().attr.mode & 0o7777, 0o2750);
+    assert_eq!(bench.tree.tenant_limits(&tenant("a")).unwrap().quota_bytes, Some(1 << 30));
     bench.sound();
     // The tenant accepts new values again, under the new epoch.
     let id = put_in(&bench, dir, b"value", b"new").unwrap();
-    assert_eq!(bench.identity(id).unwrap().epoch, Epoch(3));
+    assert_eq!(bench.tree.tenant_key_and_record_location(id).unwrap().epoch, Epoch(3));
     bench.close_and_reopen();
     assert_eq!(of(&bench, "a"), [b"value"]);
     assert_eq!(status_of(&bench, "a").0, 3);
@@ -227,7 +228,7 @@ fn a_tenant_made_again_keeps_its_epoch() {
     let bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
     remove(&bench, &of_tenant("a", 3));
-    bench.remove_tenant(b"a").unwrap();
+    bench.tenants.remove_tenant(b"a").unwrap();
     fill(&bench, "a");
     assert_eq!(status_of(&bench, "a").0, 3);
 }
@@ -237,13 +238,13 @@ fn a_tenant_made_again_keeps_its_epoch() {
 fn who_waits_for_a_tenant_that_goes_is_told() {
     let bench = Bench::new(StoreSettings::default());
     bench.make_own_tenant(b"t", 0o755).unwrap();
-    let events = bench.subscribe();
+    let events = bench.base.events.subscribe();
     let note = bench.root().join("data/t/t/note.txt");
     std::fs::write(&note, "it stays").unwrap();
-    assert_eq!(bench.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
+    assert_eq!(bench.tenants.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
     assert!(events.try_iter().any(|event| matches!(event, Event::Opened)));
     std::fs::remove_file(note).unwrap();
-    bench.remove_tenant(b"t").unwrap();
+    bench.tenants.remove_tenant(b"t").unwrap();
     assert!(events.try_iter().any(|event| matches!(event, Event::Opened)));
 }
 
@@ -252,35 +253,36 @@ fn who_waits_for_a_tenant_that_goes_is_told() {
 fn what_was_admitted_before_a_removal_is_stale() {
     let bench = Bench::new(StoreSettings::default());
     let dir = fill(&bench, "a");
-    let sub = bench.child(dir, b"sub").unwrap();
+    let sub = bench.records.child(dir, b"sub").unwrap();
     let mut staged = stage(&bench, dir, b"late", b"admitted before").unwrap();
     let mut moved = stage(&bench, dir, b"moved", b"admitted before").unwrap();
     let mut told = stage(&bench, dir, b"told", b"admitted before").unwrap();
     let mut deep = stage(&bench, sub, b"deep", b"admitted before").unwrap();
-    let (edited, _) = bench.begin_edit(bench.child(dir, b"value").unwrap()).unwrap().unwrap();
-    let id = bench.child(dir, b"value").unwrap();
-    bench.retain(id).unwrap();
+    let (edited, _) =
+        bench.begin_changing_edit(bench.records.child(dir, b"value").unwrap()).unwrap().unwrap();
+    let id = bench.records.child(dir, b"value").unwrap();
+    bench.tree.add_reference(id).unwrap();
     remove(&bench, &of_tenant("a", 1));
     assert_eq!(names_in(&bench.root().join("data/.staging")), [""; 0], "they are given up at once");
-    bench.retarget(&moved, dir, b"elsewhere").unwrap();
+    bench.writer.move_staged_to_entry(&moved, dir, b"elsewhere").unwrap();
     // A write that began before the removal must fail even if its client says that it expects the new epoch.
     told.expect_epoch(Epoch(1));
     for staged in [&mut staged, &mut moved, &mut told, &mut deep] {
-        assert_eq!(bench.publish(staged, false).unwrap_err().kind(), Kind::Stale);
+        assert_eq!(bench.writer.publish(staged, false).unwrap_err().kind(), Kind::Stale);
         assert_eq!(staged.admitted().unwrap_err().kind(), Kind::Stale);
     }
-    assert!(bench.begin_edit(id).unwrap().is_none());
-    assert!(bench.open_value(id, None).unwrap().is_none());
-    assert_eq!(bench.truncate(id, 0).unwrap_err().kind(), Kind::NotFound);
+    assert!(bench.begin_changing_edit(id).unwrap().is_none());
+    assert!(bench.reader.open_value(id, None, ReadFrom::PageCache).unwrap().is_none());
+    assert_eq!(bench.editor.truncate(id, 0).unwrap_err().kind(), Kind::NotFound);
     assert_eq!(
-        bench.rename((dir, b"value"), (dir, b"x"), RenameHow::Replace).unwrap_err().kind(),
+        bench.namespace.rename((dir, b"value"), (dir, b"x"), RenameHow::Replace, None).unwrap_err().kind(),
         Kind::NotFound
     );
-    assert_eq!(bench.set_pinned(id, true).unwrap_err().kind(), Kind::NotFound);
+    assert_eq!(bench.attributes.set_pinned(id, true).unwrap_err().kind(), Kind::NotFound);
     assert_eq!(stage(&bench, sub, b"x", b"").unwrap_err().kind(), Kind::NotFound, "its directory is gone");
     (&*edited).write_all(b"into nowhere").unwrap();
-    bench.end_edit(id, &edited).unwrap();
-    bench.release(id, 1);
+    bench.editor.end_edit(id, &edited).unwrap();
+    bench.tree.release_references(id, 1);
     drop((staged, moved, told, deep));
     assert_eq!(of(&bench, "a"), [b""; 0]);
     bench.sound();
@@ -293,10 +295,10 @@ fn a_conditional_put_is_refused_once_the_scope_has_moved_on() {
     remove(&bench, &of_tenant("a", 2));
     let mut old = stage(&bench, dir, b"k", b"work of epoch 0").unwrap();
     old.expect_epoch(Epoch(0));
-    assert_eq!(bench.publish(&mut old, false).unwrap_err().kind(), Kind::Stale);
+    assert_eq!(bench.writer.publish(&mut old, false).unwrap_err().kind(), Kind::Stale);
     let mut new = stage(&bench, dir, b"k", b"work of epoch 2").unwrap();
     new.expect_epoch(Epoch(2));
-    bench.publish(&mut new, false).unwrap();
+    bench.writer.publish(&mut new, false).unwrap();
     drop(old);
     assert_eq!(of(&bench, "a"), [b"k"]);
 }
@@ -307,16 +309,16 @@ fn a_scope_is_closed_until_it_is_opened() {
     let bench = Bench::new(StoreSettings::default());
     let a = fill(&bench, "a");
     let b = fill(&bench, "b");
-    bench.remove(&of_tenant("a", 1)).unwrap();
+    bench.removing.remove(&of_tenant("a", 1)).unwrap();
     assert_eq!(status_of(&bench, "a").1, "removing");
     assert_eq!(put_in(&bench, a, b"k", b"v").unwrap_err().kind(), Kind::Busy);
-    assert_eq!(bench.make_dir(a, b"d", owner()).unwrap_err().kind(), Kind::Busy);
-    assert_eq!(bench.make_symlink(a, b"l", b"t", owner()).unwrap_err().kind(), Kind::Busy);
-    assert_eq!(bench.remove_tenant(b"a").unwrap_err().kind(), Kind::Busy);
+    assert_eq!(bench.namespace.make_dir(a, b"d", owner()).unwrap_err().kind(), Kind::Busy);
+    assert_eq!(bench.namespace.make_symlink(a, b"l", b"t", owner()).unwrap_err().kind(), Kind::Busy);
+    assert_eq!(bench.tenants.remove_tenant(b"a").unwrap_err().kind(), Kind::Busy);
     put_in(&bench, b, b"k", b"v").unwrap();
-    bench.rename((b, b"k"), (b, b"k2"), RenameHow::Replace).unwrap();
+    bench.namespace.rename((b, b"k"), (b, b"k2"), RenameHow::Replace, None).unwrap();
     assert_eq!(status_of(&bench, "b").1, "ready");
-    bench.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
+    bench.removing.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
     put_in(&bench, a, b"k", b"v").unwrap();
     bench.sound();
 }
@@ -325,10 +327,10 @@ fn a_scope_is_closed_until_it_is_opened() {
 fn a_tenant_made_during_a_global_removal_is_born_closed() {
     let mut bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
-    bench.remove(&global(7)).unwrap();
+    bench.removing.remove(&global(7)).unwrap();
     let born = bench.make_own_tenant(b"born", 0o755).unwrap();
     assert_eq!(put_in(&bench, born, b"k", b"v").unwrap_err().kind(), Kind::Busy);
-    bench.open_scope(&Scope::Global, Generation(7)).unwrap();
+    bench.removing.open_scope(&Scope::Global, Generation(7)).unwrap();
     put_in(&bench, born, b"k", b"v").unwrap();
     assert_eq!(status_of(&bench, "born").0, 7);
     bench.reopen();
@@ -340,11 +342,11 @@ fn a_tenant_made_during_a_global_removal_is_born_closed() {
 fn an_earlier_removal_does_not_open_a_scope_for_a_later_one() {
     let bench = Bench::new(StoreSettings::default());
     let a = fill(&bench, "a");
-    bench.remove(&of_tenant("a", 1)).unwrap();
-    bench.remove(&global(2)).unwrap();
-    bench.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
+    bench.removing.remove(&of_tenant("a", 1)).unwrap();
+    bench.removing.remove(&global(2)).unwrap();
+    bench.removing.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
     assert_eq!(put_in(&bench, a, b"k", b"v").unwrap_err().kind(), Kind::Busy);
-    bench.open_scope(&Scope::Global, Generation(2)).unwrap();
+    bench.removing.open_scope(&Scope::Global, Generation(2)).unwrap();
     put_in(&bench, a, b"k", b"v").unwrap();
     assert_eq!(status_of(&bench, "a").0, 2);
 }
@@ -355,16 +357,16 @@ fn an_earlier_removal_does_not_open_a_scope_for_a_later_one() {
 fn a_removal_waits_until_its_nodes_are_forgotten() {
     let bench = Bench::new(StoreSettings::default());
     let dir = fill(&bench, "a");
-    let sub = bench.child(dir, b"sub").unwrap();
-    let value = bench.child(dir, b"value").unwrap();
-    bench.retain(sub).unwrap();
-    bench.retain(value).unwrap();
-    let events = bench.subscribe();
+    let sub = bench.records.child(dir, b"sub").unwrap();
+    let value = bench.records.child(dir, b"value").unwrap();
+    bench.tree.add_reference(sub).unwrap();
+    bench.tree.add_reference(value).unwrap();
+    let events = bench.base.events.subscribe();
     let (sender, receiver) = mpsc::channel();
     let removing = std::thread::spawn({
         let store = Arc::clone(&bench);
         move || {
-            store.remove(&of_tenant("a", 1)).unwrap();
+            store.removing.remove(&of_tenant("a", 1)).unwrap();
             sender.send(()).unwrap();
         }
     });
@@ -378,13 +380,13 @@ fn a_removal_waits_until_its_nodes_are_forgotten() {
     known.sort();
     expected.sort();
     assert_eq!((directories, known), (vec![(dir, tenant("a"))], expected.to_vec()));
-    assert!(bench.find_key(&tenant("a"), &key(b"value")).unwrap().is_none());
+    assert!(bench.records.find_key(&tenant("a"), &key(b"value")).unwrap().is_none());
     drop(forgotten);
     receiver.recv().unwrap();
     removing.join().unwrap();
-    bench.release(sub, 1);
-    bench.release(value, 1);
-    bench.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
+    bench.tree.release_references(sub, 1);
+    bench.tree.release_references(value, 1);
+    bench.removing.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
     assert!(matches!(events.recv(), Ok(Event::Opened)));
     bench.sound();
 }
@@ -447,16 +449,16 @@ fn a_tenants_removal_is_refused_where_ownership_is_not_proven() {
         let bench = Bench::new(StoreSettings::default());
         fill(&bench, "a");
         fill(&bench, "b");
-        bench.prove_ownership(&Scope::Tenant(tenant("a"))).expect(what);
+        bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).expect(what);
         let outside = bench.dir.path().join("outside");
         std::fs::write(&outside, "x").unwrap();
         plant(&bench.root().join("data/t/a"), &outside);
         let before = tree(&bench);
-        let refused = bench.prove_ownership(&Scope::Tenant(tenant("a"))).expect_err(what);
+        let refused = bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).expect_err(what);
         assert_eq!(refused.kind(), Kind::UnprovenOwnership, "{what}");
         assert!(refused.to_string().contains("data/t/a/"), "{what}: {refused}");
         assert_eq!(tree(&bench), before, "{what}");
-        bench.prove_ownership(&Scope::Tenant(tenant("b"))).expect(what);
+        bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("b"))).expect(what);
         // A foreign file that appears after the ownership check is quarantined. It is not deleted, and does not block the
         // removal.
         remove(&bench, &of_tenant("a", 1));
@@ -467,7 +469,7 @@ fn a_tenants_removal_is_refused_where_ownership_is_not_proven() {
         bench.sound();
     }
     let bench = Bench::new(StoreSettings::default());
-    let unknown = bench.prove_ownership(&Scope::Tenant(tenant("nobody"))).unwrap_err();
+    let unknown = bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("nobody"))).unwrap_err();
     assert_eq!(unknown.kind(), Kind::UnknownTenant);
 }
 
@@ -475,7 +477,7 @@ fn a_tenants_removal_is_refused_where_ownership_is_not_proven() {
 fn what_takes_the_place_of_a_proven_record_is_looked_into_again() {
     let bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
-    bench.prove_ownership(&Scope::Tenant(tenant("a"))).unwrap();
+    bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap();
     let is_its = |p: &PathBuf| p.to_str().unwrap().contains("/t/a/");
     let proven = records(&bench.root()).into_iter().find(is_its).unwrap();
     // Keep the old file open, so that the replacement cannot get the same inode number.
@@ -493,26 +495,26 @@ fn what_takes_the_place_of_a_proven_record_is_looked_into_again() {
 fn a_logical_removal_hides_now_and_deletes_later() {
     let mut bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
-    let occupied = bench.status().used_bytes;
+    let occupied = bench.reporter.status().used_bytes;
     remove(&bench, &Pending { mode: Mode::Logical, ..of_tenant("a", 1) });
     assert_eq!(of(&bench, "a"), [b""; 0]);
     assert_eq!(status_of(&bench, "a"), (1, "ready", 0, 0));
-    assert_eq!(bench.status().used_bytes, occupied, "it occupies the disk still");
+    assert_eq!(bench.reporter.status().used_bytes, occupied, "it occupies the disk still");
     let trash = bench.root().join("data/.trash");
     assert_eq!(names_in(&trash), ["1"]);
-    assert!(bench.collect_trash().unwrap());
+    assert!(bench.removing.empty_trash().unwrap());
     assert_eq!(names_in(&trash), [""; 0]);
-    assert_eq!(bench.status().used_bytes, 0);
-    assert!(!bench.collect_trash().unwrap());
+    assert_eq!(bench.reporter.status().used_bytes, 0);
+    assert!(!bench.removing.empty_trash().unwrap());
     // A later physical removal also deletes the files that a logical one has moved to the trash.
     fill(&bench, "a");
     remove(&bench, &Pending { mode: Mode::Logical, ..of_tenant("a", 2) });
     bench.reopen();
     assert_eq!(names_in(&trash), ["2"]);
-    assert_eq!((bench.status().used_bytes, bench.status().keys), (occupied, 0));
+    assert_eq!((bench.reporter.status().used_bytes, bench.reporter.status().keys), (occupied, 0));
     remove(&bench, &of_tenant("a", 3));
     assert_eq!(names_in(&trash), [""; 0]);
-    assert_eq!(bench.status().used_bytes, 0);
+    assert_eq!(bench.reporter.status().used_bytes, 0);
     bench.sound();
 }
 
@@ -539,7 +541,7 @@ fn a_pending_scope_is_not_recovered() {
         let removing = status_of(&bench, "a");
         assert_eq!(removing.1, "removing");
         assert_eq!((removing.2, removing.3), (counted.2, counted.3), "what is not deleted is counted");
-        let a = bench.tenant_node(&tenant("a")).unwrap();
+        let a = bench.tree.tenant_node(&tenant("a")).unwrap();
         assert_eq!(put_in(&bench, a, b"k", b"v").unwrap_err().kind(), Kind::Busy);
         assert!(!records(&bench.root()).is_empty(), "nothing was deleted yet");
     }
@@ -583,7 +585,7 @@ fn epoch_directories_are_judged_by_the_markers() {
     bench.open();
     assert_eq!(of(&bench, "a"), [b""; 0], "an older epoch came back");
     assert_eq!(names_in(&bench.root().join("data/t/a")), ["4"]);
-    bench.collect_trash().unwrap();
+    bench.removing.empty_trash().unwrap();
     bench.sound();
     bench.drop_store();
     // An old record copied into the new epoch's directory is not served.
@@ -625,10 +627,10 @@ fn a_removal_makes_room_for_others_at_once() {
         put_in(&bench, a, &[b'k', b'a' + n], &[n; 65536]).unwrap();
     }
     let held = bench.root().join("data/.trash");
-    bench.remove(&of_tenant("a", 1)).unwrap();
+    bench.removing.remove(&of_tenant("a", 1)).unwrap();
     assert_eq!(names_in(&held), [""; 0]);
     put(&bench, b"k", &[1; 500_000]).unwrap();
-    assert_eq!(bench.counters.evicted_keys(), 0);
+    assert_eq!(bench.base.counters.evicted_keys(), 0);
     bench.sound();
 }
 
@@ -655,7 +657,7 @@ fn a_full_quarantine_fails_a_removal_and_loses_nothing() {
         std::fs::write(quarantine.join(format!("kept.{n}")), "x").unwrap();
     }
     std::fs::write(&stranger, "notes").unwrap();
-    let refused = bench.remove(&of_tenant("a", 1)).unwrap_err();
+    let refused = bench.removing.remove(&of_tenant("a", 1)).unwrap_err();
     assert_eq!(refused.kind(), Kind::NotEmpty);
     let says = refused.to_string();
     assert!(says.contains("data/t/a/notes") && says.contains("quarantine is full"), "{says}");
@@ -674,33 +676,33 @@ fn a_full_quarantine_fails_a_removal_and_loses_nothing() {
 #[test]
 fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let bench = Bench::new(StoreSettings::default());
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let entries = || {
-        bench.evictor().evict_to_watermarks();
-        bench.index().lock().tenants_in_use()
+        bench.evicting.evict_to_watermarks();
+        bench.base.index.lock().tenants_in_use()
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
     let mut staged = stage(&bench, dirs[1], b"k", b"late").unwrap();
-    let open = bench.child(dirs[2], b"value").unwrap();
-    bench.retain(open).unwrap();
-    bench.errors().note_error_about(
+    let open = bench.records.child(dirs[2], b"value").unwrap();
+    bench.tree.add_reference(open).unwrap();
+    bench.base.errors.note_error_about(
         crate::store::report::errors::ErrorSubject::Keys(tenant("gone")),
         "cannot evict".into(),
     );
     // Run the removal twice, as the daemon does if its acknowledgement to the ledger fails.
-    bench.remove(&global(1)).unwrap();
+    bench.removing.remove(&global(1)).unwrap();
     remove(&bench, &global(1));
     for name in ["gone", "written", "open"] {
-        bench.remove_tenant(name.as_bytes()).unwrap();
+        bench.tenants.remove_tenant(name.as_bytes()).unwrap();
     }
     assert_eq!(
-        (entries(), bench.removal_component().ownership_checksum_set_count(), bench.status().last_error),
+        (entries(), bench.removing.ownership_checksum_set_count(), bench.reporter.status().last_error),
         (3, 0, None)
     );
-    assert_eq!(bench.publish(&mut staged, false).unwrap_err().kind(), Kind::Stale);
+    assert_eq!(bench.writer.publish(&mut staged, false).unwrap_err().kind(), Kind::Stale);
     drop(staged);
-    assert_eq!((entries(), bench.home_of(open).unwrap().tenant.as_str()), (2, "open"));
-    bench.release(open, 1);
+    assert_eq!((entries(), bench.records.tenant_epoch_of(open).unwrap().tenant.as_str()), (2, "open"));
+    bench.tree.release_references(open, 1);
     assert_eq!(entries(), 1);
     fill(&bench, "gone");
     bench.sound();
@@ -709,17 +711,17 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
 #[test]
 fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
     let bench = Bench::new(StoreSettings::default());
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     for n in 0..20 {
         // Create each tenant before deleting the previous one, so that the last entry of the index's tenant table is
         // often in use. The table must stay small all the same.
         fill(&bench, &format!("pod-{}", n + 1));
         if n > 0 {
             remove(&bench, &of_tenant(&format!("pod-{n}"), n));
-            bench.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
+            bench.tenants.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
         }
-        bench.evictor().evict_to_watermarks();
-        assert!(bench.index().lock().tenants.len() <= 3);
+        bench.evicting.evict_to_watermarks();
+        assert!(bench.base.index.lock().tenants.len() <= 3);
         bench.sound();
     }
 }
@@ -727,8 +729,9 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
 #[test]
 fn an_accepted_removal_stands_for_the_earlier_ones_of_its_scope_until_it_ends() {
     let bench = Bench::new(StoreSettings::default());
-    let accepted = || [1, 2, 3].map(|generation| bench.has_accepted(&of_tenant("default", generation)));
-    bench.accept_removal(&of_tenant("default", 2));
+    let accepted =
+        || [1, 2, 3].map(|generation| bench.removing.has_accepted(&of_tenant("default", generation)));
+    bench.removing.accept_removal(&of_tenant("default", 2));
     assert_eq!(accepted(), [true, true, false]);
     remove(&bench, &of_tenant("default", 2));
     assert_eq!(accepted(), [false; 3]);
@@ -737,8 +740,8 @@ fn an_accepted_removal_stands_for_the_earlier_ones_of_its_scope_until_it_ends() 
 #[test]
 fn a_closed_fence_cancels_the_old_epoch_and_only_delays_the_next() {
     let bench = Bench::new(StoreSettings::default());
-    bench.remove(&of_tenant("default", 1)).unwrap();
-    let tenant_epoch = bench.home(&Tenant::default_tenant()).unwrap();
+    bench.removing.remove(&of_tenant("default", 1)).unwrap();
+    let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
     assert_eq!(tenant_epoch.fence.commit(Epoch(0)).unwrap_err().kind(), Kind::Stale);
     assert_eq!(tenant_epoch.fence.commit(Epoch(1)).unwrap_err().kind(), Kind::Busy);
 }

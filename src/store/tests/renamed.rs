@@ -20,32 +20,37 @@ type Tree = BTreeMap<(String, Vec<u8>), Content>;
 /// subdirectory with a value.
 fn rig() -> Bench {
     let bench = Bench::new(StoreSettings::default());
-    let [from, _] =
-        [&b"from"[..], b"to"].map(|name| bench.make_dir(default_dir(&bench), name, owner()).unwrap());
-    let inner = bench.make_dir(from, b"inner", owner()).unwrap();
+    let [from, _] = [&b"from"[..], b"to"]
+        .map(|name| bench.namespace.make_dir(default_dir(&bench), name, owner()).unwrap());
+    let inner = bench.namespace.make_dir(from, b"inner", owner()).unwrap();
     put_in(&bench, from, b"k", b"value").unwrap();
     put_in(&bench, inner, b"k", &[7; 5000]).unwrap();
-    bench.make_symlink(from, b"link", b"k", owner()).unwrap();
+    bench.namespace.make_symlink(from, b"link", b"k", owner()).unwrap();
     bench
 }
 
 fn rename(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Result<()> {
     let top = default_dir(store);
-    store.rename((top, from), (top, to), RenameHow::Replace).map(drop)
+    store.namespace.rename((top, from), (top, to), RenameHow::Replace, None).map(drop)
 }
 
 fn dir(store: &Store, name: &[u8]) -> NodeId {
-    store.child(default_dir(store), name).unwrap()
+    store.records.child(default_dir(store), name).unwrap()
 }
 
 fn is_settled(store: &Store) -> bool {
-    !store.home(&Tenant::default_tenant()).unwrap().relocation.has_unfinished_directory_rename()
+    !store
+        .records
+        .tenant_epoch(&Tenant::default_tenant())
+        .unwrap()
+        .relocation
+        .has_unfinished_directory_rename()
 }
 
 /// Extends `rig` with the value `value` and the directory `other`, which shares an entry name with `from`.
 fn exchange_rig() -> Bench {
     let bench = rig();
-    let other = bench.make_dir(default_dir(&bench), b"other", owner()).unwrap();
+    let other = bench.namespace.make_dir(default_dir(&bench), b"other", owner()).unwrap();
     put_in(&bench, other, b"k", b"the other value").unwrap();
     put(&bench, b"value", b"no directory").unwrap();
     bench
@@ -53,7 +58,7 @@ fn exchange_rig() -> Bench {
 
 fn exchange(store: &Arc<Store>, other: &[u8]) -> Result<()> {
     let top = default_dir(store);
-    store.rename((top, other), (top, b"from"), RenameHow::Exchange).map(drop)
+    store.namespace.rename((top, other), (top, b"from"), RenameHow::Exchange, None).map(drop)
 }
 
 /// Returns `tree` with each `(from, to)` rename in `names` applied.
@@ -77,7 +82,7 @@ fn exchanged(tree: &Tree, other: &[u8]) -> Tree {
 /// the old tree or `after`.
 fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tree) {
     // Stop the background thread, which would move some of the records itself.
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let before = tree(bench);
     let copies = tempfile::tempdir().unwrap();
     let calls = std::rc::Rc::new(Cell::new(0));
@@ -106,13 +111,20 @@ fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tre
         outcomes.push(found == *after);
         while !is_settled(&store) {
             store
-                .mover()
-                .move_renamed_records(&store.home(&Tenant::default_tenant()).unwrap(), usize::MAX)
+                .mover
+                .move_renamed_records(
+                    &store.records.tenant_epoch(&Tenant::default_tenant()).unwrap(),
+                    usize::MAX,
+                )
                 .unwrap();
         }
         assert_eq!(tree(&store), found, "call {nth}");
         assert_sound(&store);
-        assert_eq!(store.counters.quarantined.load(std::sync::atomic::Ordering::Relaxed), 0, "call {nth}");
+        assert_eq!(
+            store.base.counters.quarantined.load(std::sync::atomic::Ordering::Relaxed),
+            0,
+            "call {nth}"
+        );
     }
     outcomes.dedup();
     assert_eq!(outcomes, [false, true], "one call commits it");
@@ -144,14 +156,14 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         // An exchange has three phases: the five records of `from` move aside, the two of `other` move, and then the
         // five move again. That makes twelve steps.
         let top = default_dir(&bench);
-        bench.rename((top, b"from"), (top, b"other"), RenameHow::Exchange).unwrap();
+        bench.namespace.rename((top, b"from"), (top, b"other"), RenameHow::Exchange, None).unwrap();
         assert!(!is_settled(&bench));
         assert_eq!(tree(&bench), expected, "{steps}");
         let from = dir(&bench, b"from");
         let other = dir(&bench, b"other");
-        let id = bench.child(other, b"k").unwrap();
-        assert_eq!(bench.attr(id).unwrap().unwrap().attr.size_bytes, 5);
-        let it = bench.identity(id).unwrap();
+        let id = bench.records.child(other, b"k").unwrap();
+        assert_eq!(bench.tree.attr(id).unwrap().unwrap().attr.size_bytes, 5);
+        let it = bench.tree.tenant_key_and_record_location(id).unwrap();
         let file = bench.root().join(it.shards.canonical_path(&it.tenant, it.epoch, it.digest));
         assert_eq!(std::fs::read(file).unwrap(), b"value");
         // The first two of the three phases take seven steps. Until they are over, a put in the exchanged directory
@@ -159,14 +171,14 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         if steps <= 7 {
             assert_refused(put_in(&bench, other, b"k", b"must wait"), "injected at rename.follow");
         }
-        bench.truncate(id, 2).unwrap();
-        bench.unlink(from, b"k").unwrap();
+        bench.editor.truncate(id, 2).unwrap();
+        bench.namespace.unlink(from, b"k").unwrap();
         let path = |path: &[u8]| ("default".to_owned(), path.to_vec());
         expected.insert(path(b"other/k"), Content::Value { bytes: b"va".to_vec(), pinned: false });
         expected.remove(&path(b"from/k"));
         assert_eq!(tree(&bench), expected, "{steps}");
         bench.close_and_reopen();
-        assert!(bench.run_state().is_from_checkpoint() && !is_settled(&bench));
+        assert!(bench.base.run_state.is_from_checkpoint() && !is_settled(&bench));
         assert_eq!(tree(&bench), expected, "{steps}, after a stop");
         bench.reopen();
         assert_eq!(tree(&bench), expected, "{steps}, after a crash");
@@ -189,16 +201,19 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
     rename(&bench, b"from", b"to").unwrap();
     assert_eq!(tree(&bench), expected);
     let to = dir(&bench, b"to");
-    let id = bench.child(to, b"k").unwrap();
-    bench.set_pinned(id, true).unwrap();
-    bench.truncate(id, 2).unwrap();
-    bench.unlink(to, b"link").unwrap();
+    let id = bench.records.child(to, b"k").unwrap();
+    bench.attributes.set_pinned(id, true).unwrap();
+    bench.editor.truncate(id, 2).unwrap();
+    bench.namespace.unlink(to, b"link").unwrap();
     let path = |path: &[u8]| ("default".to_owned(), path.to_vec());
     expected.insert(path(b"to/k"), Content::Value { bytes: b"va".to_vec(), pinned: true });
     expected.remove(&path(b"to/link"));
     assert_eq!(tree(&bench), expected);
     // The old names cannot be reused, and a record that has not moved yet cannot be replaced.
-    assert_refused(bench.make_dir(default_dir(&bench), b"from", owner()), "injected at rename.follow");
+    assert_refused(
+        bench.namespace.make_dir(default_dir(&bench), b"from", owner()),
+        "injected at rename.follow",
+    );
     assert_refused(put_in(&bench, to, b"k", b"new"), "injected at rename.follow");
     assert_refused(rename(&bench, b"to", b"third"), "injected at rename.follow");
     assert_eq!(tree(&bench), expected);
@@ -211,7 +226,7 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
     rename(&bench, b"to", b"from").unwrap();
     assert!(is_settled(&bench));
     put_in(&bench, dir(&bench, b"from"), b"k", b"new").unwrap();
-    bench.make_dir(default_dir(&bench), b"to", owner()).unwrap();
+    bench.namespace.make_dir(default_dir(&bench), b"to", owner()).unwrap();
     bench.sound();
     bench.reopen();
     assert_eq!(get(&bench, b"from/k").unwrap(), b"new");
@@ -225,14 +240,14 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
 fn a_large_directory_is_renamed_while_it_is_used() {
     const KEYS: usize = 3000;
     let mut bench = Bench::in_memory(StoreSettings::default());
-    let from = bench.make_dir(default_dir(&bench), b"from", owner()).unwrap();
+    let from = bench.namespace.make_dir(default_dir(&bench), b"from", owner()).unwrap();
     let name = |n: usize| format!("{n:05}").into_bytes();
     for n in 0..KEYS {
         put_in(&bench, from, &name(n), &name(n)).unwrap();
     }
     rename(&bench, b"from", b"to").unwrap();
     for n in (0..KEYS).step_by(3) {
-        bench.unlink(from, &name(n)).unwrap();
+        bench.namespace.unlink(from, &name(n)).unwrap();
         put_in(&bench, from, &name(n + 1), b"new").unwrap();
     }
     let found = tree(&bench);
@@ -245,7 +260,7 @@ fn a_large_directory_is_renamed_while_it_is_used() {
     assert_eq!(tree(&bench), found);
     bench.close_and_reopen();
     assert_eq!(tree(&bench), found);
-    bench.mover().advance_all_directory_renames(usize::MAX, TimeSlice::endless());
+    bench.mover.advance_all_directory_renames(usize::MAX, TimeSlice::endless());
     assert!(is_settled(&bench));
     assert_eq!(tree(&bench), found);
     bench.sound();
@@ -254,7 +269,13 @@ fn a_large_directory_is_renamed_while_it_is_used() {
 #[test]
 fn a_directory_with_keys_that_no_path_spells_keeps_its_name() {
     let bench = rig();
-    put_in(&bench, bench.unspelled(&Tenant::default_tenant()).unwrap(), b"from//k", b"apart").unwrap();
+    put_in(
+        &bench,
+        bench.tree.directory_for_non_path_keys(&Tenant::default_tenant()).unwrap(),
+        b"from//k",
+        b"apart",
+    )
+    .unwrap();
     let before = tree(&bench);
     assert_eq!(rename(&bench, b"from", b"new").unwrap_err().kind(), Kind::CrossTenant);
     assert_eq!(rename(&bench, b"from", b"from").map_err(|e| e.kind()), Ok(()));
@@ -264,12 +285,12 @@ fn a_directory_with_keys_that_no_path_spells_keeps_its_name() {
 
 fn clear(store: &Store) {
     let removal = of_tenant("default", 1);
-    store.remove(&removal).unwrap();
-    store.open_scope(&removal.scope, removal.generation).unwrap();
+    store.removing.remove(&removal).unwrap();
+    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 fn noted(store: &Store) -> Option<Vec<u8>> {
-    let tenant_epoch = store.home(&Tenant::default_tenant()).unwrap();
+    let tenant_epoch = store.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
     tenant_epoch.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES)).unwrap()
 }
 
@@ -277,13 +298,13 @@ fn noted(store: &Store) -> Option<Vec<u8>> {
 /// epoch.
 fn note_without_epoch(store: &Store, target: Target, moves_done: u8) {
     let rename = DirectoryRename { from: key(b"from"), to: key(b"to"), target, moves_done };
-    let tenant_epoch = store.home(&Tenant::default_tenant()).unwrap();
+    let tenant_epoch = store.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
     tenant_epoch.dir.with(|dir| os::xattr_set(dir, XATTR, &rename.encode(), os::XattrMode::Set)).unwrap();
 }
 
 fn fill_both(store: &Arc<Store>) {
     for name in [&b"from"[..], b"to"] {
-        let dir = store.make_dir(default_dir(store), name, owner()).unwrap();
+        let dir = store.namespace.make_dir(default_dir(store), name, owner()).unwrap();
         put_in(store, dir, b"k", name).unwrap();
     }
 }
@@ -331,11 +352,11 @@ fn a_rename_that_an_older_release_began_after_a_removal_is_finished() {
         let top = default_dir(&bench);
         let expected = exchanged(&tree(&bench), b"to");
         fail::cfg("rename.follow", &format!("{steps}*off->return")).unwrap();
-        bench.rename((top, b"from"), (top, b"to"), RenameHow::Exchange).unwrap();
+        bench.namespace.rename((top, b"from"), (top, b"to"), RenameHow::Exchange, None).unwrap();
         note_without_epoch(&bench, Target::ExchangedDirectory, steps / 2);
         // Update the epoch directory's mtime, as creating a shard would. The timestamps then no longer show that the
         // rename belongs to this epoch, so the start must tell that from the records.
-        let tenant_epoch = bench.home(&Tenant::default_tenant()).unwrap();
+        let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
         tenant_epoch.dir.with(|dir| os::set_times(dir, os::SetTime::Keep, os::SetTime::Now)).unwrap();
         bench.drop_store();
         assert!(checked(&bench, LOOK).1.iter().all(|f| f.what != FsckIssue::Rename), "{steps}");

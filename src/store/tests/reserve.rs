@@ -17,7 +17,7 @@ fn reserving(bench: &Bench, bytes: u64, names: &[&[u8]]) -> NodeId {
 }
 
 fn names_of(store: &Store, node: NodeId) -> Vec<String> {
-    let listed = store.list(node, 0, usize::MAX).unwrap();
+    let listed = store.tree.list(node, 0, usize::MAX).unwrap();
     listed.iter().map(|e| String::from_utf8_lossy(e.name).into_owned()).collect()
 }
 
@@ -32,12 +32,12 @@ fn others_never_take_a_tenant_below_its_reserve() {
         }
         assert_eq!(names_of(&bench, t), ["y", "z"], "{policy:?}");
         assert_eq!(names(&bench), ["k18", "k19"], "{policy:?}");
-        bench.evict_to_percent(0);
+        bench.evicting.evict_to_percent(0);
         assert_eq!((names_of(&bench, t).len(), names(&bench).len()), (2, 0), "{policy:?}");
         bench.sound();
         // Without the reserve, t's keys are evicted like any others.
         bench.set_tenant_reserve(&tenant("t"), None).unwrap();
-        bench.evict_to_percent(0);
+        bench.evicting.evict_to_percent(0);
         assert_eq!(names_of(&bench, t), [""; 0], "{policy:?}");
         bench.sound();
     }
@@ -50,7 +50,7 @@ fn what_cannot_fit_beside_reserves_evicts_nothing() {
     put(&bench, b"a", &VALUE).unwrap();
     assert_eq!(put(&bench, b"large", &[1; 160 * 1024]).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!((names_of(&bench, t).len(), names(&bench)), (2, vec!["a".to_owned()]));
-    assert_eq!(bench.counters.evicted_keys(), 0);
+    assert_eq!(bench.base.counters.evicted_keys(), 0);
     // A value that fits beside the reserve evicts only unreserved keys.
     put(&bench, b"fits", &[1; 120 * 1024]).unwrap();
     assert_eq!((names_of(&bench, t).len(), names(&bench)), (2, vec!["fits".to_owned()]));
@@ -96,31 +96,35 @@ fn reserves_that_cannot_be_kept_are_refused() {
     };
     refused(bench.set_tenant_reserve(&u, Some(57 * KIB)), "more than the 262144 bytes of the store's quota");
     refused(bench.set_tenant_reserve(&u, Some(u64::MAX)), "store's quota");
-    refused(bench.set_quota_bytes(199 * KIB), "store's quota");
+    refused(bench.tenants.set_quota_bytes(199 * KIB), "store's quota");
     refused(bench.set_tenant_quota(&t, Some(100 * KIB)), "more than the quota of tenant t");
-    assert_eq!((bench.quota_bytes(), bench.tenant_limits(&u).unwrap()), (256 * KIB, Default::default()));
+    assert_eq!(
+        (bench.quotas.quota_bytes(), bench.tree.tenant_limits(&u).unwrap()),
+        (256 * KIB, Default::default())
+    );
     bench.set_tenant_quota(&t, Some(200 * KIB)).unwrap();
     refused(bench.set_tenant_reserve(&t, Some(201 * KIB)), "more than the quota of tenant t");
     // When a quota and a reserve change together, only the resulting pair is validated.
     bench
+        .tenants
         .change_tenant_limits(&t, |l| (l.quota_bytes, l.reserve_bytes) = (Some(100 * KIB), Some(50 * KIB)))
         .unwrap();
-    bench.set_quota_bytes(199 * KIB).unwrap();
-    bench.set_quota_bytes(256 * KIB).unwrap();
+    bench.tenants.set_quota_bytes(199 * KIB).unwrap();
+    bench.tenants.set_quota_bytes(256 * KIB).unwrap();
     // The limits survive a restart, and a start with a smaller quota raises it to the reserves.
     bench.close_and_reopen();
-    let limits = bench.tenant_limits(&t).unwrap();
+    let limits = bench.tree.tenant_limits(&t).unwrap();
     assert_eq!((limits.quota_bytes, limits.reserve_bytes), (Some(100 * KIB), Some(50 * KIB)));
-    bench.close().unwrap();
+    bench.lifecycle.close().unwrap();
     bench.drop_store();
     let mut less = bench.settings.clone();
     less.quota.size_bytes = Some(49 * KIB);
-    let status = open_when_free(&bench.root(), &less).unwrap().status();
+    let status = open_when_free(&bench.root(), &less).unwrap().reporter.status();
     assert!(status.quota_bytes >= 50 * KIB && status.last_error.unwrap().contains("instead of 49 KiB"));
     bench.drop_store();
     // Deleting a tenant releases its reserve.
     bench.open();
-    bench.remove_tenant(b"t").unwrap();
+    bench.tenants.remove_tenant(b"t").unwrap();
     bench.set_tenant_reserve(&u, Some(256 * KIB)).unwrap();
 }
 
@@ -136,19 +140,22 @@ fn protected_keys_are_stepped_over_once() {
         put_in(&bench, t, format!("{n:04}").as_bytes(), &[1; 4096]).unwrap();
     }
     assert_eq!(
-        bench.usage(Some(&tenant("t"))).0,
+        bench.quotas.usage(Some(&tenant("t"))).0,
         COLD as u64 * 4 * KIB,
         "blocks of 4 KiB are what this counts in"
     );
     // Restart, so that the keys lose the brief protection from eviction that just-closed values have.
     bench.close_and_reopen();
-    let t = bench.tenant_node(&tenant("t")).unwrap();
+    let t = bench.tree.tenant_node(&tenant("t")).unwrap();
     let in_order = |bench: &Bench| {
-        let index = bench.index().lock();
+        let index = bench.base.index.lock();
         index.order.len() - index.order.set_aside_len()
     };
     assert_eq!(in_order(&bench), COLD);
-    assert_eq!(bench.index().lock().victim_of(None, None, &[]), crate::store::index::victims::Search::Again);
+    assert_eq!(
+        bench.base.index.lock().victim_of(None, None, &[]),
+        crate::store::index::victims::Search::Again
+    );
     assert_eq!(in_order(&bench), COLD - limits::SET_ASIDE_AT_ONCE);
     for n in 0..8 {
         put(&bench, &[b'a' + n], &VALUE).unwrap();
@@ -157,19 +164,19 @@ fn protected_keys_are_stepped_over_once() {
     bench.sound();
     // Using a protected key puts it back into the eviction order. Once the tenant exceeds its reserve, the least
     // recently used of its other keys is evicted.
-    let first = bench.child(t, b"0000").unwrap();
-    bench.touch(first, None);
+    let first = bench.records.child(t, b"0000").unwrap();
+    bench.hits.record_use_and_count_hit(first, None);
     assert_eq!(in_order(&bench), 5);
     put_in(&bench, t, b"new", &[1; 4096]).unwrap();
     put(&bench, b"z", &VALUE).unwrap();
-    assert!(bench.child(t, b"0000").is_some() && bench.child(t, b"0001").is_none());
+    assert!(bench.records.child(t, b"0000").is_some() && bench.records.child(t, b"0001").is_none());
     assert_eq!(names_of(&bench, t).len(), COLD);
     // The order of the protected keys survives a restart.
     bench.close_and_reopen();
-    let t = bench.tenant_node(&tenant("t")).unwrap();
+    let t = bench.tree.tenant_node(&tenant("t")).unwrap();
     bench.set_tenant_reserve(&tenant("t"), None).unwrap();
-    bench.evict_to_percent(99);
-    assert!(bench.child(t, b"0000").is_some() && bench.child(t, b"0002").is_none());
+    bench.evicting.evict_to_percent(99);
+    assert!(bench.records.child(t, b"0000").is_some() && bench.records.child(t, b"0002").is_none());
     bench.sound();
 }
 
@@ -185,7 +192,7 @@ fn a_reserve_does_not_let_empty_keys_evict_other_tenants() {
         put(&bench, format!("k{n}").as_bytes(), b"x").unwrap();
     }
     assert_eq!((names(&bench).len(), names_of(&bench, t).len()), (60, 40));
-    assert!(bench.child(t, b"value").is_some(), "its reserve protects the value");
+    assert!(bench.records.child(t, b"value").is_some(), "its reserve protects the value");
     bench.sound();
 }
 
@@ -193,8 +200,8 @@ fn a_reserve_does_not_let_empty_keys_evict_other_tenants() {
 fn a_leaving_victim_takes_its_shadow_from_the_reserve() {
     let bench = of_size(1024);
     let t = reserving(&bench, 2 * VALUE_BYTES, &[b"x", b"y", b"z"]);
-    let [victim, other] = [b"x", b"y"].map(|name| bench.child(t, name).unwrap());
-    let mut index = bench.index().lock();
+    let [victim, other] = [b"x", b"y"].map(|name| bench.records.child(t, name).unwrap());
+    let mut index = bench.base.index.lock();
     let number = index.at(victim.slot()).tenant;
     let key = index.key_of(victim.slot()).unwrap();
     index.add_outdated_legacy_files(number, key, VALUE_BYTES);
@@ -220,6 +227,7 @@ fn the_tenant_that_is_furthest_above_its_share_of_the_keys_gives_them_up() {
         let t = reserving(&bench, of_neighbour, &[]);
         bench.set_tenant_quota(&tenant("t"), Some(of_neighbour)).unwrap();
         bench
+            .tenants
             .change_tenant_limits(&Tenant::default_tenant(), |limits| {
                 (limits.quota_bytes, limits.reserve_bytes, limits.evict) = (quota, reserve, evict);
             })

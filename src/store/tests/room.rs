@@ -31,7 +31,7 @@ fn three() -> Bench {
 }
 
 fn pin(bench: &Bench, name: &[u8]) {
-    bench.set_pinned(bench.child(default_dir(bench), name).unwrap(), true).unwrap();
+    bench.attributes.set_pinned(bench.records.child(default_dir(bench), name).unwrap(), true).unwrap();
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn a_value_larger_than_the_quota_fails_without_evicting() {
     let bench = three();
     assert_eq!(put(&bench, b"d", &[1; 300 * 1024]).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(put(&bench, b"a", &[1; 300 * 1024]).unwrap_err().kind(), Kind::NoSpace);
-    assert_eq!((names(&bench).len(), bench.counters.evicted_keys()), (3, 0));
+    assert_eq!((names(&bench).len(), bench.base.counters.evicted_keys()), (3, 0));
     bench.sound();
 }
 
@@ -62,13 +62,13 @@ fn pins_leave_room_for_other_tenants() {
     }
     let user = Owner { uid: 1502, gid: 1502, ..owner() };
     let put_pinned = |dir, name: &str, owner| {
-        let mut staged = bench.stage(dir, name.as_bytes(), RecordKind::File, owner).unwrap();
+        let mut staged = bench.writer.stage(dir, name.as_bytes(), RecordKind::File, owner).unwrap();
         (&**staged.file()).write_all(&VALUE).unwrap();
         staged.pinned = true;
-        bench.publish(&mut staged, false).map(|_| staged.node())
+        bench.writer.publish(&mut staged, false).map(|_| staged.node())
     };
     let tenants =
-        ["t", "u"].map(|name| (name, bench.make_tenant(name.as_bytes(), 0o755, 1502, 1502).unwrap()));
+        ["t", "u"].map(|name| (name, bench.tenants.make_tenant(name.as_bytes(), 0o755, 1502, 1502).unwrap()));
     for (name, dir) in tenants {
         let pinned = (0..40).take_while(|n| put_pinned(dir, &n.to_string(), user).is_ok()).count();
         assert!(pinned >= 7, "{pinned}");
@@ -78,7 +78,7 @@ fn pins_leave_room_for_other_tenants() {
         let plain = put_in(&bench, dir, b"plain", &VALUE).unwrap();
         let record = File::open(record_path(&bench.root(), name, b"plain", RecordKind::File)).unwrap();
         crate::os::chown(&record, Some(1502), None).unwrap();
-        assert_eq!(bench.set_pinned(plain, true).unwrap_err().kind(), Kind::TenantQuota);
+        assert_eq!(bench.attributes.set_pinned(plain, true).unwrap_err().kind(), Kind::TenantQuota);
         put_pinned(dir, "0", user).unwrap();
     }
     put(&bench, b"other", &VALUE).unwrap();
@@ -95,36 +95,39 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
         return eprintln!("skipped: needs root");
     }
     let user = Owner { uid: 1502, gid: 1502, ..owner() };
-    let dir = bench.make_tenant(b"t", 0o755, 1502, 1502).unwrap();
-    bench.make_tenant(b"u", 0o755, 1502, 1502).unwrap();
+    let dir = bench.tenants.make_tenant(b"t", 0o755, 1502, 1502).unwrap();
+    bench.tenants.make_tenant(b"u", 0o755, 1502, 1502).unwrap();
     let put_pinned = |bytes: usize| {
-        let mut staged = bench.stage(dir, b"k", RecordKind::File, user).unwrap();
+        let mut staged = bench.writer.stage(dir, b"k", RecordKind::File, user).unwrap();
         (&**staged.file()).write_all(&vec![7; bytes]).unwrap();
         staged.pinned = true;
-        bench.publish(&mut staged, false).map(|_| staged.node())
+        bench.writer.publish(&mut staged, false).map(|_| staged.node())
     };
     put_pinned(64 << 10).unwrap();
     assert_eq!(put_pinned(1500 << 10).unwrap_err().kind(), Kind::TenantQuota, "replaced by a larger one");
-    let id = bench.child(dir, b"k").unwrap();
-    assert!(bench.is_pinned(id));
-    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-    bench.closes_edit(id, &file).unwrap();
+    let id = bench.records.child(dir, b"k").unwrap();
+    assert!(bench.records.is_pinned(id));
+    let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
+    bench.editor.enforce_limits_at_edit_close(id, &file).unwrap();
     // A write that goes through the daemon is refused in advance.
-    assert_eq!(bench.room_to_edit(id, &file, 1500 << 10).unwrap_err().kind(), Kind::TenantQuota);
-    bench.room_to_edit(id, &file, 200 << 10).unwrap();
-    assert!(bench.is_pinned(id));
+    assert_eq!(
+        bench.capacity.check_edit_growth_or_evict_value(id, &file, 0..1500 << 10, false).unwrap_err().kind(),
+        Kind::TenantQuota
+    );
+    bench.capacity.check_edit_growth_or_evict_value(id, &file, 0..200 << 10, false).unwrap();
+    assert!(bench.records.is_pinned(id));
     // A passthrough write cannot be refused. The value is kept but unpinned, and the close fails.
     (&*file).write_all(&vec![8; 1500 << 10]).unwrap();
-    assert_eq!(bench.closes_edit(id, &file).unwrap_err().kind(), Kind::TenantQuota);
-    assert!(!bench.is_pinned(id));
-    bench.end_edit(id, &file).unwrap();
+    assert_eq!(bench.editor.enforce_limits_at_edit_close(id, &file).unwrap_err().kind(), Kind::TenantQuota);
+    assert!(!bench.records.is_pinned(id));
+    bench.editor.end_edit(id, &file).unwrap();
     drop(file);
     assert_eq!(read(&bench, id).unwrap().len(), 1500 << 10);
     // The value is no longer pinned, so other tenants' puts can evict it.
     for n in 0..16 {
         put(&bench, format!("other{n}").as_bytes(), &VALUE).unwrap();
     }
-    assert!(bench.child(dir, b"k").is_none());
+    assert!(bench.records.child(dir, b"k").is_none());
     bench.sound();
 }
 
@@ -135,7 +138,7 @@ fn pinned_values_are_never_evicted() {
     put(&bench, b"d", &VALUE).unwrap();
     put(&bench, b"e", &VALUE).unwrap();
     assert_eq!(names(&bench), ["a", "c", "d", "e"]);
-    bench.evict_to_percent(0);
+    bench.evicting.evict_to_percent(0);
     assert_eq!(names(&bench), ["a"]);
     bench.sound();
 }
@@ -146,14 +149,19 @@ fn a_quota_below_what_is_pinned_is_refused() {
     pin(&bench, b"a");
     pin(&bench, b"b");
     let default = tenant("default");
-    for refused in [bench.set_quota_bytes(100 * KIB), bench.set_tenant_quota(&default, Some(100 * KIB))] {
+    for refused in
+        [bench.tenants.set_quota_bytes(100 * KIB), bench.set_tenant_quota(&default, Some(100 * KIB))]
+    {
         let e = refused.unwrap_err();
         assert_eq!(e.kind(), Kind::Invalid);
         assert!(e.to_string().contains("unpin some first"), "{e}");
     }
-    assert_eq!((bench.quota_bytes(), bench.tenant_limits(&default).unwrap().quota_bytes), (256 * KIB, None));
+    assert_eq!(
+        (bench.quotas.quota_bytes(), bench.tree.tenant_limits(&default).unwrap().quota_bytes),
+        (256 * KIB, None)
+    );
     bench.set_tenant_quota(&default, Some(150 * KIB)).unwrap();
-    bench.evictor().evict_to_watermarks();
+    bench.evicting.evict_to_watermarks();
     assert_eq!(names(&bench), ["a", "b"]);
     bench.sound();
 }
@@ -179,7 +187,7 @@ fn publications_never_pass_the_quota_whatever_their_metadata_takes() {
     for n in 0..40_u32 {
         let name = [&[b'L'; 2500][..], &n.to_be_bytes().map(|b| b + b'0')].concat();
         put(&bench, &name, &[1; 4096]).unwrap();
-        let (used, _, quota) = bench.usage(None);
+        let (used, _, quota) = bench.quotas.usage(None);
         assert!(used <= quota, "{used} of {quota} after {n} values");
     }
     bench.sound();
@@ -206,15 +214,15 @@ fn a_tenant_quota_evicts_the_tenants_own_keys() {
     for name in [b"x", b"y", b"z"] {
         put_in(&bench, node, name, &VALUE).unwrap();
     }
-    assert_eq!((bench.child(node, b"x"), names(&bench)), (None, vec!["a".to_owned()]));
+    assert_eq!((bench.records.child(node, b"x"), names(&bench)), (None, vec!["a".to_owned()]));
     let large = put_in(&bench, node, b"large", &[1; 129 * 1024]).unwrap_err();
     assert_eq!(large.kind(), Kind::TenantQuota);
     // Pin the tenant's remaining keys, so that none can be evicted.
     for name in [b"y", b"z"] {
-        bench.set_pinned(bench.child(node, name).unwrap(), true).unwrap();
+        bench.attributes.set_pinned(bench.records.child(node, name).unwrap(), true).unwrap();
     }
     assert_eq!(put_in(&bench, node, b"w", &VALUE).unwrap_err().kind(), Kind::TenantQuota);
-    assert_eq!((bench.usage(Some(&tenant("t"))).1, names(&bench)), (2, vec!["a".to_owned()]));
+    assert_eq!((bench.quotas.usage(Some(&tenant("t"))).1, names(&bench)), (2, vec!["a".to_owned()]));
     bench.sound();
 }
 
@@ -225,22 +233,22 @@ fn a_tenant_keeps_its_keys_when_the_value_cannot_fit_anyway() {
     let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     bench.set_tenant_quota(&tenant("t"), Some(192 * KIB)).unwrap();
     put_in(&bench, node, b"pinned", &VALUE).unwrap();
-    bench.set_pinned(bench.child(node, b"pinned").unwrap(), true).unwrap();
+    bench.attributes.set_pinned(bench.records.child(node, b"pinned").unwrap(), true).unwrap();
     put_in(&bench, node, b"cold", &VALUE).unwrap();
     assert_eq!(put_in(&bench, node, b"w", &[1; 160 * 1024]).unwrap_err().kind(), Kind::TenantQuota);
-    assert!(bench.child(node, b"cold").is_some());
+    assert!(bench.records.child(node, b"cold").is_some());
     bench.sound();
 }
 
 #[test]
 fn values_that_are_being_edited_are_no_victims() {
     let bench = three();
-    let a = bench.child(default_dir(&bench), b"a").unwrap();
-    let (file, _) = bench.begin_edit(a).unwrap().unwrap();
-    bench.evict_to_percent(0);
+    let a = bench.records.child(default_dir(&bench), b"a").unwrap();
+    let (file, _) = bench.begin_changing_edit(a).unwrap().unwrap();
+    bench.evicting.evict_to_percent(0);
     assert_eq!(names(&bench), ["a"]);
-    bench.end_edit(a, &file).unwrap();
-    bench.evict_to_percent(0);
+    bench.editor.end_edit(a, &file).unwrap();
+    bench.evicting.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     bench.sound();
 }
@@ -248,9 +256,9 @@ fn values_that_are_being_edited_are_no_victims() {
 #[test]
 fn readers_of_an_evicted_value_finish() {
     let bench = three();
-    let a = bench.child(default_dir(&bench), b"a").unwrap();
-    let mut file = bench.open_value(a, None).unwrap().unwrap().file;
-    bench.evict_to_percent(0);
+    let a = bench.records.child(default_dir(&bench), b"a").unwrap();
+    let mut file = bench.reader.open_value(a, None, ReadFrom::PageCache).unwrap().unwrap().file;
+    bench.evicting.evict_to_percent(0);
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).unwrap();
     assert_eq!((bytes, get(&bench, b"a")), (VALUE.to_vec(), None));
@@ -266,7 +274,7 @@ fn one_victim_that_cannot_be_removed_does_not_stop_eviction() {
     put(&bench, b"d", &VALUE).unwrap();
     let published = put(&bench, b"e", &VALUE);
     let left = names(&bench);
-    let errors = bench.counters.eviction_errors.load(Ordering::Relaxed);
+    let errors = bench.base.counters.eviction_errors.load(Ordering::Relaxed);
     assert!(bench.set_immutable(b"a", false));
     published.unwrap();
     assert_eq!(left, ["a", "c", "d", "e"]);
@@ -280,16 +288,16 @@ fn one_victim_that_cannot_be_removed_does_not_stop_eviction() {
 fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     let quota = Quota { size_bytes: Some(4096 * KIB), max_keys: None, high_percent: 97, low_percent: 95 };
     let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });
-    let inline = |bench: &Bench| bench.counters.evictions_inline.load(Ordering::Relaxed);
+    let inline = |bench: &Bench| bench.base.counters.evictions_inline.load(Ordering::Relaxed);
     let high = 4096 * KIB * 97 / 100;
     for n in 0..200_u32 {
         // Each value is 1.6 % of the quota, so it fits in the 3 % between the high watermark and the quota.
         put(&bench, &n.to_be_bytes().map(|b| b + b'0'), &VALUE).unwrap();
-        while bench.usage(None).0 > high {
+        while bench.quotas.usage(None).0 > high {
             std::thread::yield_now();
         }
     }
-    assert!(bench.counters.evicted_keys() >= 200 - 64);
+    assert!(bench.base.counters.evicted_keys() >= 200 - 64);
     assert_eq!(inline(&bench), 0);
     // These values exceed the gap between the low watermark and the quota, so each put must evict inline.
     let large = vec![1; 320 * 1024];
@@ -297,7 +305,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
         put(&bench, &[b'L', n as u8 + b'0'], &large).unwrap();
     }
     assert!(inline(&bench) > 0);
-    assert!(bench.usage(None).0 <= 4096 * KIB);
+    assert!(bench.quotas.usage(None).0 <= 4096 * KIB);
     bench.sound();
 }
 
@@ -305,27 +313,27 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
 #[test]
 fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let bench = of_size(16384);
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     for n in 0..100_u8 {
         put_in(&bench, node, &[n], &VALUE).unwrap();
     }
-    let one = bench.usage(None).0 / 100;
-    let inline = || bench.counters.evictions_inline.load(Ordering::Relaxed);
+    let one = bench.quotas.usage(None).0 / 100;
+    let inline = || bench.base.counters.evictions_inline.load(Ordering::Relaxed);
     bench.set_tenant_quota(&tenant("t"), Some(20 * one)).unwrap();
     put_in(&bench, node, b"x", &VALUE).unwrap();
-    assert_eq!((bench.usage(Some(&tenant("t"))).1, inline()), (99, 2));
-    bench.set_quota_bytes(40 * one).unwrap();
+    assert_eq!((bench.quotas.usage(Some(&tenant("t"))).1, inline()), (99, 2));
+    bench.tenants.set_quota_bytes(40 * one).unwrap();
     put(&bench, b"y", &VALUE).unwrap();
-    assert_eq!((bench.usage(None).1, inline()), (98, 4));
+    assert_eq!((bench.quotas.usage(None).1, inline()), (98, 4));
     // A value larger than the quota still fails, and evicts nothing.
     let large = vec![1; 21 * one as usize];
     assert_eq!(put_in(&bench, node, b"z", &large).unwrap_err().kind(), Kind::TenantQuota);
-    assert_eq!((bench.usage(None).1, inline()), (98, 4));
-    bench.evictor().evict_to_watermarks();
-    assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one && bench.usage(None).0 <= 40 * one);
+    assert_eq!((bench.quotas.usage(None).1, inline()), (98, 4));
+    bench.evicting.evict_to_watermarks();
+    assert!(bench.quotas.usage(Some(&tenant("t"))).0 <= 20 * one && bench.quotas.usage(None).0 <= 40 * one);
     put_in(&bench, node, b"z", &VALUE).unwrap();
-    assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one);
+    assert!(bench.quotas.usage(Some(&tenant("t"))).0 <= 20 * one);
     bench.sound();
 }
 
@@ -334,7 +342,7 @@ fn a_quota_of_nothing_is_refused() {
     let bench = three();
     let refused = bench.set_tenant_quota(&tenant("default"), Some(0)).unwrap_err();
     assert_eq!((refused.kind(), names(&bench).len()), (Kind::Invalid, 3));
-    assert_eq!(bench.tenant_limits(&tenant("default")).unwrap().quota_bytes, None);
+    assert_eq!(bench.tree.tenant_limits(&tenant("default")).unwrap().quota_bytes, None);
 }
 
 /// An in-place edit evicts no other key while the file is still open. If the edit outgrows the quota, only the edited
@@ -342,32 +350,40 @@ fn a_quota_of_nothing_is_refused() {
 #[test]
 fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     let bench = of_size(256);
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     for name in [b"a", b"b"] {
         put(&bench, name, &VALUE).unwrap();
     }
-    let a = bench.child(default_dir(&bench), b"a").unwrap();
-    let used = bench.usage(None).0;
-    let (file, _) = bench.begin_edit(a).unwrap().unwrap();
-    let (second, _) = bench.begin_edit(a).unwrap().unwrap();
+    let a = bench.records.child(default_dir(&bench), b"a").unwrap();
+    let used = bench.quotas.usage(None).0;
+    let (file, _) = bench.begin_changing_edit(a).unwrap().unwrap();
+    let (second, _) = bench.begin_changing_edit(a).unwrap().unwrap();
     (&*file).write_all(&vec![1; 128 * 1024]).unwrap();
-    bench.write_watch().sample_writes();
-    assert_eq!((names(&bench).len(), bench.usage(None).0), (2, used), "it fits, and grows");
-    assert_eq!(bench.status().staged_bytes, 128 * KIB - used / 2);
-    bench.keeps_edit(a).unwrap();
+    bench.watch.sample_writes();
+    assert_eq!((names(&bench).len(), bench.quotas.usage(None).0), (2, used), "it fits, and grows");
+    assert_eq!(bench.reporter.status().staged_bytes, 128 * KIB - used / 2);
+    bench.capacity.require_edited_value_within_quota(a).unwrap();
     (&*second).write_all(&vec![1; 320 * 1024]).unwrap();
-    bench.write_watch().sample_writes();
-    assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace);
+    bench.watch.sample_writes();
+    assert_eq!(bench.capacity.require_edited_value_within_quota(a).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(names(&bench), ["b"]);
     while crate::os::stat(&*file).unwrap().size_bytes > 0 {
         std::thread::yield_now();
     }
-    bench.end_edit(a, &file).unwrap();
-    assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace, "the other is not told yet");
-    bench.end_edit(a, &second).unwrap();
-    bench.keeps_edit(a).unwrap();
-    assert!(bench.writes().mark_sampler_idle_if_no_writes(), "nobody edits it");
-    assert_eq!(bench.counters.evictions_by_reason().find(|(of, _)| *of == "overgrown").unwrap().1, 1);
+    bench.editor.end_edit(a, &file).unwrap();
+    assert_eq!(
+        bench.capacity.require_edited_value_within_quota(a).unwrap_err().kind(),
+        Kind::NoSpace,
+        "the other is not told yet"
+    );
+    bench.editor.end_edit(a, &second).unwrap();
+    bench.capacity.require_edited_value_within_quota(a).unwrap();
+    assert!(bench.base.writes.mark_sampler_idle_if_no_writes(), "nobody edits it");
+    assert_eq!(
+        bench.base.counters.evictions[crate::store::counters::Reason::Overgrown as usize]
+            .load(Ordering::Relaxed),
+        1
+    );
     bench.sound();
 }
 
@@ -384,8 +400,8 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
         put_in(&bench, node, name, &VALUE).unwrap();
     }
     bench.set_tenant_quota(&tenant("t"), Some(64 * KIB)).unwrap();
-    bench.evictor().evict_to_watermarks();
-    assert_eq!((names(&bench).len(), bench.usage(Some(&tenant("t"))).1), (4, 1));
+    bench.evicting.evict_to_watermarks();
+    assert_eq!((names(&bench).len(), bench.quotas.usage(Some(&tenant("t"))).1), (4, 1));
     bench.sound();
 }
 
@@ -400,18 +416,18 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
             put_in(&bench, node, key, &VALUE).unwrap();
         }
     }
-    let t = bench.tenant_node(&tenant("t")).unwrap();
+    let t = bench.tree.tenant_node(&tenant("t")).unwrap();
     for key in [b"x", b"y"] {
-        bench.set_pinned(bench.child(t, key).unwrap(), true).unwrap();
+        bench.attributes.set_pinned(bench.records.child(t, key).unwrap(), true).unwrap();
     }
     // Set the quota directly: the API refuses it now, but an older store may have it.
-    let number = bench.home(&tenant("t")).unwrap().number;
-    bench.index().lock().change_tenant(number, |entry| entry.quota_bytes = Some(64 * KIB));
+    let number = bench.records.tenant_epoch(&tenant("t")).unwrap().number;
+    bench.base.index.lock().change_tenant(number, |entry| entry.quota_bytes = Some(64 * KIB));
     bench.set_tenant_quota(&tenant("u"), Some(64 * KIB)).unwrap();
-    while bench.usage(Some(&tenant("u"))).1 > 1 {
+    while bench.quotas.usage(Some(&tenant("u"))).1 > 1 {
         std::thread::yield_now();
     }
-    assert_eq!(bench.usage(Some(&tenant("t"))).1, 2);
+    assert_eq!(bench.quotas.usage(Some(&tenant("t"))).1, 2);
     bench.sound();
 }
 
@@ -422,16 +438,16 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
 fn a_value_on_its_way_into_place_is_not_emptied() {
     let bench = of_size(256);
     // Stop the background threads, which would check the quota too.
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     let _scenario = fail::FailScenario::setup();
     let store = Arc::downgrade(&bench);
     let looks = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let counted = Arc::clone(&looks);
     let look = move || {
         let store = store.upgrade().unwrap();
-        store.set_quota_bytes(KIB).unwrap();
-        store.write_watch().sample_writes();
-        store.set_quota_bytes(256 * KIB).unwrap();
+        store.tenants.set_quota_bytes(KIB).unwrap();
+        store.watch.sample_writes();
+        store.tenants.set_quota_bytes(256 * KIB).unwrap();
         counted.fetch_add(1, Ordering::Relaxed);
     };
     fail::cfg_callback("publish.rename", look.clone()).unwrap();
@@ -441,7 +457,7 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     // If the size check finds the value too large before its publication begins, the value is discarded and the put fails.
     let mut staged = stage(&bench, default_dir(&bench), b"b", &VALUE).unwrap();
     look();
-    assert_eq!(bench.publish(&mut staged, false).unwrap_err().kind(), Kind::NoSpace);
+    assert_eq!(bench.writer.publish(&mut staged, false).unwrap_err().kind(), Kind::NoSpace);
     drop(staged);
     assert_eq!((looks.load(Ordering::Relaxed), names(&bench)), (2, vec!["a".to_owned()]));
     bench.sound();
@@ -465,18 +481,18 @@ fn values_are_emptied_beside_each_other() {
     };
     fail::cfg_callback("staged.empty", stall).unwrap();
     let mut first = stage(&bench, default_dir(&bench), b"a", &[1; 128 * 1024]).unwrap();
-    bench.write_watch().sample_writes();
+    bench.watch.sample_writes();
     stalled.recv().unwrap();
     let second = stage(&bench, default_dir(&bench), b"b", &[2; 128 * 1024]).unwrap();
     let size = |staged: &Staged| crate::os::stat(&**staged.file()).unwrap().size_bytes;
     while size(&second) > 0 {
-        bench.write_watch().sample_writes();
+        bench.watch.sample_writes();
     }
     assert_eq!((size(&first), first.is_doomed()), (128 * KIB, true), "its disk is slow");
-    assert_eq!(bench.publish(&mut first, false).unwrap_err().kind(), Kind::NoSpace);
+    assert_eq!(bench.writer.publish(&mut first, false).unwrap_err().kind(), Kind::NoSpace);
     go_on.send(()).unwrap();
     while size(&first) > 0 {
-        bench.write_watch().sample_writes();
+        bench.watch.sample_writes();
     }
 }
 
@@ -487,7 +503,7 @@ fn values_are_emptied_beside_each_other() {
 fn the_watch_does_not_rest_beside_a_writer() {
     let bench = of_size(64);
     let _scenario = fail::FailScenario::setup();
-    assert!(bench.writes().mark_sampler_idle_if_no_writes(), "nothing is being written");
+    assert!(bench.base.writes.mark_sampler_idle_if_no_writes(), "nothing is being written");
     let staged = Arc::new(Mutex::new(None));
     let store = Arc::clone(&*bench);
     let begun = Arc::clone(&staged);
@@ -496,10 +512,10 @@ fn the_watch_does_not_rest_beside_a_writer() {
         begun.lock().get_or_insert_with(|| stage(&store, dir, b"a", b"x").unwrap());
     };
     fail::cfg_callback("watch.rest", begin).unwrap();
-    assert!(!bench.writes().mark_sampler_idle_if_no_writes());
+    assert!(!bench.base.writes.mark_sampler_idle_if_no_writes());
     fail::remove("watch.rest");
     staged.lock().take();
-    assert!(bench.writes().mark_sampler_idle_if_no_writes(), "it was given up");
+    assert!(bench.base.writes.mark_sampler_idle_if_no_writes(), "it was given up");
 }
 
 /// Background eviction spares the most recently published value, even if the policy ranks it as the next victim because
@@ -511,13 +527,13 @@ fn the_watermarks_leave_what_was_published_last() {
         let bench = Bench::new(StoreSettings { quota, policy, ..StoreSettings::default() });
         for n in 0..14 {
             let id = put(&bench, format!("k{n}").as_bytes(), &VALUE).unwrap();
-            bench.touch(id, None);
+            bench.hits.record_use_and_count_hit(id, None);
         }
         put(&bench, b"large", &[1; 400 * 1024]).unwrap();
-        bench.evictor().evict_to_watermarks();
+        bench.evicting.evict_to_watermarks();
         let left = names(&bench);
         assert!(left.iter().any(|name| name == "large"), "{policy:?}: {left:?}");
-        assert!(bench.usage(None).0 <= 512 * KIB, "{policy:?}: {left:?}");
+        assert!(bench.quotas.usage(None).0 <= 512 * KIB, "{policy:?}: {left:?}");
         bench.sound();
     }
 }
@@ -530,8 +546,8 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
     bench.set_tenant_quota(&tenant("t"), Some(80 * KIB)).unwrap();
     put_in(&bench, node, b"only", &VALUE).unwrap();
     put(&bench, b"newer", b"x").unwrap();
-    bench.evictor().evict_to_watermarks();
-    assert!(bench.child(node, b"only").is_some());
+    bench.evicting.evict_to_watermarks();
+    assert!(bench.records.child(node, b"only").is_some());
 }
 
 /// Two closes at the same moment each need most of the quota. The second one waits until the first has ended.
@@ -539,15 +555,14 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
 #[test]
 fn a_publication_waits_for_the_room_that_another_has_reserved() {
     let bench = of_size(100);
-    let tenant_epoch = bench.records().tenant_epoch(&Tenant::default_tenant()).unwrap();
+    let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
     let needs =
         crate::store::quotas::reservation::SpaceRequest { bytes: 64 * KIB, key: true, is_content: true };
-    let other =
-        bench.space_allocator().reserve(&tenant_epoch, needs, None).unwrap().into_staged_value_reservation();
+    let other = bench.capacity.reserve(&tenant_epoch, needs, None).unwrap().into_staged_value_reservation();
     let store = Arc::clone(&bench);
     let other = std::sync::Mutex::new(Some(other));
     let end_other = move || {
-        other.lock().unwrap().take().into_iter().for_each(|it| store.quotas().release_staged_reservation(it))
+        other.lock().unwrap().take().into_iter().for_each(|it| store.quotas.release_staged_reservation(it))
     };
     fail::cfg_callback("reserve.pause", end_other).unwrap();
     put(&bench, b"k", &VALUE).unwrap();
@@ -558,10 +573,10 @@ fn a_publication_waits_for_the_room_that_another_has_reserved() {
 #[test]
 fn a_victim_stays_if_it_was_pinned_or_opened_for_writing_since_it_was_chosen() {
     let bench = three();
-    let victims = [b"a", b"b", b"c"].map(|name| bench.child(default_dir(&bench), name).unwrap());
+    let victims = [b"a", b"b", b"c"].map(|name| bench.records.child(default_dir(&bench), name).unwrap());
     pin(&bench, b"a");
-    let _edit = bench.begin_edit(victims[1]).unwrap().unwrap();
-    assert_eq!(victims.map(|id| bench.evictor().evict(id, Reason::Quota).unwrap()), [false, false, true]);
+    let _edit = bench.begin_changing_edit(victims[1]).unwrap().unwrap();
+    assert_eq!(victims.map(|id| bench.evicting.evict(id, Reason::Quota).unwrap()), [false, false, true]);
     assert_eq!(names(&bench), ["a", "b"]);
 }
 

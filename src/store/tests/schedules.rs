@@ -15,8 +15,8 @@ use crate::config::Quota;
 use crate::os::{self, RenameHow};
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::epoch::fence::Fence;
-use crate::store::legacy::OpenValue;
 use crate::store::record_file::RecordLookup;
+use crate::store::records::open::OpenValue;
 use crate::sync::scheduled::{allow_thread_switch, explore_interleavings, find_failing_interleaving};
 
 static VALUE: [u8; 20_000] = [7; 20_000];
@@ -32,11 +32,9 @@ fn quiet(values: u64) -> Bench {
         low_percent: 100,
     };
     let bench = Bench::in_memory(StoreSettings { quota, ..StoreSettings::default() });
-    bench.lifecycle().stop_periodic_threads();
+    bench.lifecycle.stop_periodic_threads();
     // Wait until the background threads have ended. Each holds a weak reference to its component until then.
-    while Arc::weak_count(bench.periodic_task_runner())
-        + Arc::weak_count(bench.write_watch())
-        + Arc::weak_count(bench.disk_check())
+    while Arc::weak_count(&bench.keeper) + Arc::weak_count(&bench.watch) + Arc::weak_count(&bench.disk_check)
         > 0
     {
         std::thread::yield_now();
@@ -67,8 +65,8 @@ fn when_open<T>(mut run: impl FnMut() -> Result<T>) -> Result<T> {
 fn put_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) -> Option<Epoch> {
     let put = when_open(|| {
         let mut staged = stage(store, dir, name, &VALUE)?;
-        when_open(|| store.publish(&mut staged, false))?;
-        Ok(staged.epoch())
+        when_open(|| store.writer.publish(&mut staged, false))?;
+        Ok(staged.home().epoch)
     });
     match put {
         Err(e) if e.kind() == Kind::Stale => None,
@@ -85,13 +83,13 @@ fn as_a_request<T>(serve: impl Fn() -> Result<T>) -> Result<T> {
 }
 
 fn open_beside(store: &Store, id: NodeId) -> Result<Option<OpenValue>> {
-    as_a_request(|| store.open_value(id, None))
+    as_a_request(|| store.reader.open_value(id, None, ReadFrom::PageCache))
 }
 
 /// Reads a key twice, and asserts that any value found is complete.
 fn read_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) {
     for _ in 0..2 {
-        if let Some(id) = store.child(dir, name)
+        if let Some(id) = store.records.child(dir, name)
             && let Ok(Some(value)) = open_beside(store, id)
         {
             assert_eq!(
@@ -105,9 +103,9 @@ fn read_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) {
 
 #[track_caller]
 fn assert_whole(store: &Arc<Store>) {
-    assert_eq!(store.check(), [""; 0]);
-    assert_eq!(store.usage(None).0, disk_bytes(store.path()), "usage differs from the record files");
-    let (used, _, quota) = store.usage(None);
+    assert_eq!(store.tree.check_index_consistency(), [""; 0]);
+    assert_eq!(store.quotas.usage(None).0, disk_bytes(store.path()), "usage differs from the record files");
+    let (used, _, quota) = store.quotas.usage(None);
     assert!(used <= quota, "{used} bytes are used of {quota}");
 }
 
@@ -123,12 +121,12 @@ fn logical(epoch: Epoch) -> Pending {
 /// epoch that it was published under. `wire` runs once the first value is staged, and can inject a fault.
 fn put_beside_removal(store: &Arc<Store>, remove: fn(&Arc<Store>, &Pending), wire: fn(&Arc<Store>)) {
     let dir = default_dir(store);
-    let next = Epoch(store.home_of(dir).unwrap().epoch.0 + 1);
+    let next = Epoch(store.records.tenant_epoch_of(dir).unwrap().epoch.0 + 1);
     let early = stage(store, dir, b"early", &VALUE).unwrap();
     wire(store);
     let early = beside(store, move |store| {
         let mut early = early;
-        when_open(|| store.publish(&mut early, false)).is_ok()
+        when_open(|| store.writer.publish(&mut early, false)).is_ok()
     });
     let late = beside(store, move |store| {
         let under = put_beside(store, dir, b"late");
@@ -141,19 +139,23 @@ fn put_beside_removal(store: &Arc<Store>, remove: fn(&Arc<Store>, &Pending), wir
     early.join().unwrap();
     reader.join().unwrap();
     let late = late.join().unwrap();
-    assert_eq!(store.child(dir, b"early"), None, "a value of the old epoch outlives it");
-    assert_eq!(store.child(dir, b"late").is_some(), late == Some(next), "published under {late:?} of {next}");
+    assert_eq!(store.records.child(dir, b"early"), None, "a value of the old epoch outlives it");
+    assert_eq!(
+        store.records.child(dir, b"late").is_some(),
+        late == Some(next),
+        "published under {late:?} of {next}"
+    );
     if late == Some(next) {
         read_beside(store, dir, b"late");
-        store.unlink(dir, b"late").unwrap();
+        store.namespace.unlink(dir, b"late").unwrap();
     }
-    store.collect_trash().unwrap();
+    store.removing.empty_trash().unwrap();
     assert_whole(store);
 }
 
 fn remove_and_open(store: &Arc<Store>, removal: &Pending) {
-    store.remove(removal).unwrap();
-    store.open_scope(&removal.scope, removal.generation).unwrap();
+    store.removing.remove(removal).unwrap();
+    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 #[test]
@@ -167,10 +169,10 @@ fn in_every_order_a_removal_takes_what_was_before_it_and_nothing_after() {
 #[test]
 fn a_lease_that_no_removal_waits_for_is_found() {
     let other_fence = |store: &Arc<Store>| {
-        let tenant_epoch = store.home_of(default_dir(store)).unwrap();
+        let tenant_epoch = store.records.tenant_epoch_of(default_dir(store)).unwrap();
         let tenant_epoch = tenant_epoch.with_fence(Fence::new(tenant_epoch.epoch));
         let number = tenant_epoch.number as usize;
-        store.index().lock().tenants[number].home = Arc::new(tenant_epoch);
+        store.base.index.lock().tenants[number].home = Arc::new(tenant_epoch);
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -186,10 +188,11 @@ fn a_lease_that_no_removal_waits_for_is_found() {
 fn a_scope_that_is_opened_too_early_is_found() {
     let open_early = |store: &Arc<Store>, removal: &Pending| {
         let early = removal.clone();
-        let opener = beside(store, move |store| store.open_scope(&early.scope, early.generation).unwrap());
-        store.remove(removal).unwrap();
+        let opener =
+            beside(store, move |store| store.removing.open_scope(&early.scope, early.generation).unwrap());
+        store.removing.remove(removal).unwrap();
         opener.join().unwrap();
-        store.open_scope(&removal.scope, removal.generation).unwrap();
+        store.removing.open_scope(&removal.scope, removal.generation).unwrap();
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -206,16 +209,22 @@ fn puts_beside_eviction(store: &Arc<Store>, evict: fn(&Arc<Store>)) {
     let others = [
         beside(store, move |store| assert!(put_beside(store, dir, b"a").is_some())),
         beside(store, move |store| assert!(put_beside(store, dir, b"d").is_some())),
-        beside(store, move |store| drop(store.rename((dir, b"b"), (dir, b"e"), RenameHow::Replace))),
+        beside(store, move |store| {
+            drop(store.namespace.rename((dir, b"b"), (dir, b"e"), RenameHow::Replace, None))
+        }),
         beside(store, move |store| read_beside(store, dir, b"a")),
         beside(store, evict),
     ];
     others.into_iter().for_each(|other| other.join().unwrap());
     assert_whole(store);
     for name in [b"a", b"b", b"c", b"d", b"e"] {
-        if let Some(id) = store.child(dir, name) {
-            assert!(store.open_value(id, None).unwrap().is_some(), "{} is lost", name.escape_ascii());
-            store.unlink(dir, name).unwrap();
+        if let Some(id) = store.records.child(dir, name) {
+            assert!(
+                store.reader.open_value(id, None, ReadFrom::PageCache).unwrap().is_some(),
+                "{} is lost",
+                name.escape_ascii()
+            );
+            store.namespace.unlink(dir, name).unwrap();
         }
     }
 }
@@ -229,15 +238,15 @@ fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
         for name in [b"a", b"b", b"c", b"d"] {
             put_in(&store, dir, name, &VALUE).unwrap();
         }
-        let before = store.counters.evicted_keys();
+        let before = store.base.counters.evicted_keys();
         let puts = [b"e", b"f", b"g"]
             .map(|name| beside(&store, move |store| put_in(store, dir, name, &VALUE[..4000])));
         for put in puts {
             put.join().unwrap().unwrap();
         }
-        assert_eq!(store.counters.evicted_keys() - before, 1);
+        assert_eq!(store.base.counters.evicted_keys() - before, 1);
         assert_whole(&store);
-        store.evictor().evict_down_to(0);
+        store.evicting.evict_down_to(0);
     });
 }
 
@@ -258,7 +267,7 @@ fn in_every_order_puts_that_cannot_fit_at_once_all_end() {
             put.join().unwrap().unwrap();
         }
         assert_whole(&store);
-        store.evictor().evict_down_to(0);
+        store.evicting.evict_down_to(0);
     });
 }
 
@@ -268,7 +277,7 @@ fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let store = Arc::clone(&bench);
     explore_interleavings(1000, move || {
         puts_beside_eviction(&store, |store| {
-            _ = store.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
+            _ = store.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
         })
     });
 }
@@ -281,19 +290,20 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
     explore_interleavings(500, move || {
         let dir = default_dir(&store);
         let mut staged = stage(&store, dir, b".tmp", &VALUE).unwrap();
-        store.publish(&mut staged, true).unwrap();
+        store.writer.publish(&mut staged, true).unwrap();
         let others = [
-            beside(&store, move |store| store.end_writing(&staged).unwrap()),
+            beside(&store, move |store| store.writer.end_edit_of_published(&staged).unwrap()),
             beside(&store, move |store| read_beside(store, dir, b"k")),
         ];
-        as_a_request(|| store.rename((dir, b".tmp"), (dir, b"k"), RenameHow::Replace)).unwrap();
+        as_a_request(|| store.namespace.rename((dir, b".tmp"), (dir, b"k"), RenameHow::Replace, None))
+            .unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
         let (tenant_epoch, place) =
-            store.records().tenant_epoch_and_record_path(store.child(dir, b"k").unwrap()).unwrap();
-        let found = store.records().open_record(&tenant_epoch, &place, false).unwrap();
+            store.records.tenant_epoch_and_record_path(store.records.child(dir, b"k").unwrap()).unwrap();
+        let found = store.records.open_record(&tenant_epoch, &place, false).unwrap();
         assert!(matches!(&found, RecordLookup::Record(_, _, record) if !record.editing), "{found:?}");
         assert_whole(&store);
-        store.unlink(dir, b"k").unwrap();
+        store.namespace.unlink(dir, b"k").unwrap();
     });
 }
 
@@ -301,12 +311,12 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
 #[test]
 fn an_eviction_that_does_not_look_again_is_found() {
     let blindly = |store: &Arc<Store>| {
-        let Some(id) = store.child(default_dir(store), b"a") else { return };
-        let Ok((tenant_epoch, place)) = store.records().tenant_epoch_and_record_path(id) else { return };
+        let Some(id) = store.records.child(default_dir(store), b"a") else { return };
+        let Ok((tenant_epoch, place)) = store.records.tenant_epoch_and_record_path(id) else { return };
         allow_thread_switch();
-        let _key = store.records().key_locks().lock(&tenant_epoch, &place);
-        store.records().delete_record(&tenant_epoch, &place).and_then(|applied| applied.outcome).unwrap();
-        drop(store.index().lock().unlink_for_later(id, os::Timespec::now()));
+        let _key = store.records.key_locks().lock(&tenant_epoch, &place);
+        store.records.delete_record(&tenant_epoch, &place).and_then(|applied| applied.outcome).unwrap();
+        drop(store.base.index.lock().unlink_for_later(id, os::Timespec::now()));
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -321,14 +331,16 @@ fn renames_that_cross(store: &Arc<Store>, other: fn(&Arc<Store>)) {
         put_in(store, dir, name, &VALUE).unwrap();
     }
     let others = [[b"a", b"b"], [b"b", b"a"]].map(|[from, to]| {
-        beside(store, move |store| store.rename((dir, from), (dir, to), RenameHow::Exchange).unwrap())
+        beside(store, move |store| {
+            store.namespace.rename((dir, from), (dir, to), RenameHow::Exchange, None).unwrap()
+        })
     });
     other(store);
     others.into_iter().for_each(|other| assert_eq!(other.join().unwrap(), None));
     assert_whole(store);
     for name in [b"a", b"b"] {
         read_beside(store, dir, name);
-        store.unlink(dir, name).unwrap();
+        store.namespace.unlink(dir, name).unwrap();
     }
 }
 
@@ -344,12 +356,12 @@ fn a_thread_that_holds_two_key_locks_is_found() {
     let one_by_one = |store: &Arc<Store>| {
         let [(tenant_epoch, a), (_, b)] = [b"a", b"b"].map(|name| {
             store
-                .records()
-                .tenant_epoch_and_record_path(store.child(default_dir(store), name).unwrap())
+                .records
+                .tenant_epoch_and_record_path(store.records.child(default_dir(store), name).unwrap())
                 .unwrap()
         });
-        let _first = store.records().key_locks().lock(&tenant_epoch, &a);
-        let _second = store.records().key_locks().lock(&tenant_epoch, &b);
+        let _first = store.records.key_locks().lock(&tenant_epoch, &a);
+        let _second = store.records.key_locks().lock(&tenant_epoch, &b);
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -360,17 +372,17 @@ fn a_thread_that_holds_two_key_locks_is_found() {
 /// Races a publication against a brief quota cut and the size check `look`. The value must end up complete or absent.
 fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
     let dir = default_dir(store);
-    let quota = store.quota_bytes();
+    let quota = store.quotas.quota_bytes();
     let staged = stage(store, dir, b"a", &VALUE).unwrap();
     let file = Arc::clone(staged.file());
     let watch = beside(store, move |store| {
-        store.set_quota_bytes(4096).unwrap();
+        store.tenants.set_quota_bytes(4096).unwrap();
         look(store, &file);
-        store.set_quota_bytes(quota).unwrap();
+        store.tenants.set_quota_bytes(quota).unwrap();
     });
     let put = beside(store, move |store| {
         let mut staged = staged;
-        store.publish(&mut staged, false).map(drop)
+        store.writer.publish(&mut staged, false).map(drop)
     });
     watch.join().unwrap();
     let put = put.join().unwrap();
@@ -378,19 +390,17 @@ fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
         put.as_ref().is_ok_and(|()| true) || put.as_ref().is_err_and(|e| e.kind() == Kind::NoSpace),
         "{put:?}"
     );
-    assert_eq!(store.child(dir, b"a").is_some(), put.is_ok());
+    assert_eq!(store.records.child(dir, b"a").is_some(), put.is_ok());
     read_beside(store, dir, b"a");
     assert_whole(store);
-    drop(store.unlink(dir, b"a"));
+    drop(store.namespace.unlink(dir, b"a"));
 }
 
 #[test]
 fn in_every_order_the_watch_leaves_what_is_published() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore_interleavings(1000, move || {
-        put_beside_watch(&store, |store, _| store.write_watch().sample_writes())
-    });
+    explore_interleavings(1000, move || put_beside_watch(&store, |store, _| store.watch.sample_writes()));
 }
 
 /// Two threads can sample the sizes of open files at once, since a status request and a fallocate sample them too.
@@ -401,13 +411,13 @@ fn in_every_order_of_two_rounds_the_watch_refuses_the_later_value() {
     explore_interleavings(200, move || {
         let dir = default_dir(&store);
         let first = stage(&store, dir, b"first", b"").unwrap();
-        let watch = beside(&store, |store| store.write_watch().sample_writes());
+        let watch = beside(&store, |store| store.watch.sample_writes());
         allow_thread_switch();
         first.file().write_all_at(&[7; 40 << 10], 0).unwrap();
-        store.write_watch().sample_writes();
+        store.watch.sample_writes();
         watch.join().unwrap();
         let later = stage(&store, dir, b"later", &[8; 32 << 10]).unwrap();
-        store.write_watch().sample_writes();
+        store.watch.sample_writes();
         assert_eq!([first.is_doomed(), later.is_doomed()], [false, true]);
     });
 }
@@ -415,7 +425,7 @@ fn in_every_order_of_two_rounds_the_watch_refuses_the_later_value() {
 #[test]
 fn a_watch_that_empties_what_is_claimed_is_found() {
     let empty = |store: &Arc<Store>, file: &std::fs::File| {
-        if os::stat(file).unwrap().allocated_bytes() > store.quota_bytes() {
+        if os::stat(file).unwrap().allocated_bytes() > store.quotas.quota_bytes() {
             os::truncate(file, 0).unwrap();
         }
     };
@@ -437,20 +447,20 @@ fn in_every_order_a_tenant_goes_only_empty() {
         let put = beside(&store, move |store| {
             when_open(|| {
                 let mut staged = stage(store, dir, b"k", &VALUE)?;
-                when_open(|| store.publish(&mut staged, false)).map(drop)
+                when_open(|| store.writer.publish(&mut staged, false)).map(drop)
             })
         });
         let remover = beside(&store, {
             let name = name.clone();
-            move |store| when_open(|| store.remove_tenant(name.as_bytes()))
+            move |store| when_open(|| store.tenants.remove_tenant(name.as_bytes()))
         });
         let put = put.join().unwrap();
         let removed = remover.join().unwrap();
         assert_ne!(put.is_ok(), removed.is_ok(), "put {put:?}, removed {removed:?}");
         if put.is_ok() {
             read_beside(&store, dir, b"k");
-            store.unlink(dir, b"k").unwrap();
-            store.remove_tenant(name.as_bytes()).unwrap();
+            store.namespace.unlink(dir, b"k").unwrap();
+            store.tenants.remove_tenant(name.as_bytes()).unwrap();
         }
         assert_whole(&store);
     });
@@ -463,12 +473,15 @@ fn in_every_order_a_directory_that_moves_loses_nothing() {
     let store = Arc::clone(&bench);
     explore_interleavings(1000, move || {
         let top = default_dir(&store);
-        let [from, over] = [b"from", b"over"].map(|name| store.make_dir(top, name, owner()).unwrap());
+        let [from, over] =
+            [b"from", b"over"].map(|name| store.namespace.make_dir(top, name, owner()).unwrap());
         put_in(&store, top, b"a", &VALUE).unwrap();
         let put = beside(&store, move |store| put_in(store, from, b"put", &VALUE));
         let other = beside(&store, move |store| put_in(store, over, b"other", &VALUE));
-        let moved = beside(&store, move |store| store.rename((top, b"a"), (from, b"a"), RenameHow::Replace));
-        let renamed = store.rename((top, b"from"), (top, b"over"), RenameHow::Replace);
+        let moved = beside(&store, move |store| {
+            store.namespace.rename((top, b"a"), (from, b"a"), RenameHow::Replace, None)
+        });
+        let renamed = store.namespace.rename((top, b"from"), (top, b"over"), RenameHow::Replace, None);
         let put = put.join().unwrap();
         let other = other.join().unwrap();
         let moved = moved.join().unwrap();
@@ -481,12 +494,12 @@ fn in_every_order_a_directory_that_moves_loses_nothing() {
         let expected = 1 + usize::from(put.is_ok()) + usize::from(other.is_ok());
         assert_eq!(values, expected, "{told:?} leave {:?}", found.keys());
         for (_, path) in found.keys().rev() {
-            let id = store.find_key(&Tenant::default_tenant(), &key(path)).unwrap().unwrap();
-            let (parent, name) = store.place(id).unwrap();
-            if store.is_directory(id) {
-                store.remove_dir(parent, &name)
+            let id = store.records.find_key(&Tenant::default_tenant(), &key(path)).unwrap().unwrap();
+            let (parent, name) = store.tree.parent_and_name(id).unwrap();
+            if store.records.is_directory(id) {
+                store.namespace.remove_dir(parent, &name)
             } else {
-                store.unlink(parent, &name)
+                store.namespace.unlink(parent, &name)
             }
             .unwrap();
         }
@@ -500,29 +513,29 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
     let store = Arc::clone(&bench);
     explore_interleavings(500, move || {
         let top = default_dir(&store);
-        let from = store.make_dir(top, b"from", owner()).unwrap();
+        let from = store.namespace.make_dir(top, b"from", owner()).unwrap();
         for name in [b"a", b"b", b"c"] {
             put_in(&store, from, name, &VALUE).unwrap();
         }
         let others = [
             beside(&store, move |store| read_beside(store, from, b"c")),
             beside(&store, move |store| assert!(put_beside(store, from, b"a").is_some())),
-            beside(&store, move |store| drop(store.unlink(from, b"b"))),
+            beside(&store, move |store| drop(store.namespace.unlink(from, b"b"))),
             beside(&store, move |store| {
-                _ = store.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
+                _ = store.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
             }),
         ];
-        store.rename((top, b"from"), (top, b"to"), RenameHow::Replace).unwrap();
+        store.namespace.rename((top, b"from"), (top, b"to"), RenameHow::Replace, None).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
         assert_whole(&store);
-        assert_eq!((store.child(top, b"from"), store.child(top, b"to")), (None, Some(from)));
-        let left = store.list(from, 0, usize::MAX).unwrap();
-        assert!(!left.is_empty(), "one was deleted, and one evicted");
+        assert_eq!((store.records.child(top, b"from"), store.records.child(top, b"to")), (None, Some(from)));
+        let left = store.tree.list(from, 0, usize::MAX).unwrap();
+        assert_ne!(left.len(), 0, "one was deleted, and one evicted");
         for entry in left.iter() {
             assert_eq!(read(&store, entry.node).as_deref(), Some(&VALUE[..]));
-            store.unlink(from, entry.name).unwrap();
+            store.namespace.unlink(from, entry.name).unwrap();
         }
-        store.remove_dir(top, b"to").unwrap();
+        store.namespace.remove_dir(top, b"to").unwrap();
         assert_whole(&store);
     });
 }
@@ -534,22 +547,22 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
     let store = Arc::clone(&bench);
     explore_interleavings(200, move || {
         let top = default_dir(&store);
-        let [a, b] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner()).unwrap());
+        let [a, b] = [b"a", b"b"].map(|name| store.namespace.make_dir(top, name, owner()).unwrap());
         let of_a = put_in(&store, a, b"k", b"of a").unwrap();
         put_in(&store, b, b"k", b"of b").unwrap();
         let others = [
             beside(&store, move |store| assert_eq!(read(store, of_a).unwrap(), b"of a")),
             beside(&store, move |store| assert!(put_beside(store, b, b"k").is_some())),
         ];
-        store.rename((top, b"a"), (top, b"b"), RenameHow::Exchange).unwrap();
+        store.namespace.rename((top, b"a"), (top, b"b"), RenameHow::Exchange, None).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
         for (name, dir, value) in [(b"a", b, &VALUE[..]), (b"b", a, b"of a")] {
-            assert_eq!(store.child(top, name), Some(dir));
-            assert_eq!(read(&store, store.child(dir, b"k").unwrap()).unwrap(), value);
-            store.unlink(dir, b"k").unwrap();
-            store.remove_dir(top, name).unwrap();
+            assert_eq!(store.records.child(top, name), Some(dir));
+            assert_eq!(read(&store, store.records.child(dir, b"k").unwrap()).unwrap(), value);
+            store.namespace.unlink(dir, b"k").unwrap();
+            store.namespace.remove_dir(top, name).unwrap();
         }
-        store.mover().advance_all_directory_renames(usize::MAX, TimeSlice::endless());
+        store.mover.advance_all_directory_renames(usize::MAX, TimeSlice::endless());
         assert_whole(&store);
     });
 }
@@ -563,15 +576,15 @@ fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let shared = Arc::new(AtomicU64::new(0));
     let told = Arc::clone(&shared);
     explore_interleavings(100, move || {
-        let first = store.last_sync_tracker().syncs_begun();
+        let first = store.base.horizon.syncs_begun();
         let sync = |store: &Arc<Store>| {
-            let asked = store.last_sync_tracker().syncs_begun();
-            store.sync_names().unwrap();
-            assert!(store.last_sync_tracker().last_sync() > asked, "it was begun before");
+            let asked = store.base.horizon.syncs_begun();
+            store.base.horizon.sync_filesystem_and_save_time().unwrap();
+            assert!(store.base.horizon.last_sync() > asked, "it was begun before");
         };
         let others: Vec<_> = (0..3).map(|_| beside(&store, sync)).collect();
         others.into_iter().for_each(|other| other.join().unwrap());
-        let made = store.last_sync_tracker().syncs_begun() - first;
+        let made = store.base.horizon.syncs_begun() - first;
         told.fetch_add(3 - made, Ordering::SeqCst);
     });
     assert!(shared.load(Ordering::SeqCst) > 0, "nobody ever shared one");

@@ -8,7 +8,7 @@ static VALUE: [u8; 64 << 10] = [7; 64 << 10];
 
 fn ratios(store: &Store) -> (Option<f64>, Vec<f64>) {
     let report =
-        store.hits().hit_ratio_estimates(&crate::scope::Audience::Tenant(Tenant::default_tenant())).whole;
+        store.hits.hit_ratio_estimates(&crate::scope::Audience::Tenant(Tenant::default_tenant())).whole;
     (report.hit_ratio, report.estimates.iter().map(|estimate| estimate.hit_ratio).collect())
 }
 
@@ -16,9 +16,9 @@ fn ratios(store: &Store) -> (Option<f64>, Vec<f64>) {
 fn get_or_put(store: &Arc<Store>, name: &str) {
     if get(store, name.as_bytes()).is_none() {
         let dir = default_dir(store);
-        store.hits().note_miss_and_decide_negative_cache(1, dir, name.as_bytes());
+        store.hits.note_miss_and_decide_negative_cache(1, dir, name.as_bytes());
         put(store, b"tmp", &VALUE).unwrap();
-        store.rename((dir, b"tmp"), (dir, name.as_bytes()), RenameHow::Replace).unwrap();
+        store.namespace.rename((dir, b"tmp"), (dir, name.as_bytes()), RenameHow::Replace, None).unwrap();
     }
 }
 
@@ -37,10 +37,10 @@ fn gets_and_renamed_puts_give_the_ratios_of_other_quotas() {
     assert_eq!(ratios(&store), (Some(0.9), vec![0.9, 0.9, 0.98, 0.98]));
     // A miss on a deleted key would happen with any quota, so it lowers the estimates for larger quotas too.
     for _ in 0..20 {
-        store.unlink(default_dir(&store), b"k39").unwrap();
+        store.namespace.unlink(default_dir(&store), b"k39").unwrap();
         get_or_put(&store, "k39");
     }
     assert_eq!(ratios(&store).1[3], 0.9703);
-    store.set_quota_bytes(2 << 20).unwrap();
+    store.tenants.set_quota_bytes(2 << 20).unwrap();
     assert_eq!(ratios(&store), (None, Vec::new()));
 }

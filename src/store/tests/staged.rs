@@ -10,9 +10,9 @@ fn only_a_refusal_of_space_is_remembered_and_it_loses_no_data() {
     let refusals = [(Kind::Io(libc::EOPNOTSUPP), false), (Kind::NoSpace, true), (Kind::TenantQuota, true)];
     for (kind, is_remembered) in refusals {
         let mut staged = stage(&bench, default_dir(&bench), b"k", b"value").unwrap();
-        staged.note_refusal(&Error::new(kind, "refused"));
+        staged.state.note_growth_refused(&Error::new(kind, "refused"));
         assert_eq!(staged.has_missed_anything(), is_remembered, "{kind:?}");
-        bench.publish(&mut staged, false).unwrap();
+        bench.writer.publish(&mut staged, false).unwrap();
     }
 }
 
@@ -23,10 +23,10 @@ fn a_publication_that_must_fail_is_not_deferred() {
     let [mut whole, mut torn, mut removed] = [b"a.tmp", b"b.tmp", b"c.tmp"]
         .map(|name| stage(&bench, default_dir(&bench), name, b"value").unwrap());
     let attr = os::stat(&**whole.file()).unwrap();
-    bench.quotas().sample_disk(0).unwrap();
-    assert!(bench.writer().reserve_for_deferred_publication(&mut whole, &attr).unwrap());
+    bench.quotas.sample_disk(0).unwrap();
+    assert!(bench.writer.reserve_for_deferred_publication(&mut whole, &attr).unwrap());
     torn.doom(&Error::new(Kind::NoSpace, "a write failed"));
-    assert!(!bench.writer().reserve_for_deferred_publication(&mut torn, &attr).unwrap());
-    bench.accept_removal(&of_tenant("default", 1));
-    assert!(!bench.writer().reserve_for_deferred_publication(&mut removed, &attr).unwrap());
+    assert!(!bench.writer.reserve_for_deferred_publication(&mut torn, &attr).unwrap());
+    bench.removing.accept_removal(&of_tenant("default", 1));
+    assert!(!bench.writer.reserve_for_deferred_publication(&mut removed, &attr).unwrap());
 }

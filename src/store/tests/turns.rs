@@ -17,8 +17,8 @@ fn shortest() -> TimeSlice {
 fn without_keeper() -> Bench {
     let quota = Quota { size_bytes: Some(1024 * KIB), max_keys: None, high_percent: 75, low_percent: 50 };
     let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });
-    bench.lifecycle().stop_periodic_threads();
-    drop(bench.periodic_task_runner().keeper_rounds.lock());
+    bench.lifecycle.stop_periodic_threads();
+    drop(bench.keeper.keeper_rounds.lock());
     bench
 }
 
@@ -31,7 +31,7 @@ fn an_eviction_goes_on_to_the_low_watermark_in_later_turns() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 13);
     let mut keys = Vec::new();
-    while bench.evictor().run_background_eviction_round(shortest()) {
+    while bench.evicting.run_background_eviction_round(shortest()) {
         keys.push(names(&bench).len());
     }
     assert_eq!(keys, [12, 11, 10, 9, 8]);
@@ -41,9 +41,9 @@ fn an_eviction_goes_on_to_the_low_watermark_in_later_turns() {
 fn an_eviction_ends_when_the_quota_is_raised() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 16);
-    assert!(bench.evictor().run_background_eviction_round(shortest()));
-    bench.quotas().set_quota(BytesOrDiskPercent::Bytes(2048 * KIB)).unwrap();
-    assert!(!bench.evictor().run_background_eviction_round(shortest()));
+    assert!(bench.evicting.run_background_eviction_round(shortest()));
+    bench.quotas.set_quota(BytesOrDiskPercent::Bytes(2048 * KIB)).unwrap();
+    assert!(!bench.evicting.run_background_eviction_round(shortest()));
     assert_eq!(names(&bench).len(), 15);
 }
 
@@ -56,9 +56,9 @@ fn tenants_above_their_watermarks_take_turns() {
         put_values(&bench, dir, 6);
     }
     for _ in 0..2 {
-        assert!(bench.evictor().run_background_eviction_round(shortest()));
+        assert!(bench.evicting.run_background_eviction_round(shortest()));
     }
-    assert_eq!(["a", "b"].map(|name| bench.usage(Some(&tenant(name))).1), [5, 5]);
+    assert_eq!(["a", "b"].map(|name| bench.quotas.usage(Some(&tenant(name))).1), [5, 5]);
 }
 
 #[test]
@@ -67,12 +67,13 @@ fn expiry_goes_on_in_later_turns() {
     let mtime = SetTime::At(Timespec { sec: 1000, nsec: 0 });
     for id in put_values(&bench, default_dir(&bench), 3) {
         bench
+            .attributes
             .set_attr(id, &SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime })
             .unwrap();
     }
     bench.set_tenant_ttl(&Tenant::default_tenant(), Some(100)).unwrap();
     for left in [2, 1, 0] {
-        assert_eq!(bench.evictor().scan_deadlines_and_delete_expired(shortest()), Duration::ZERO);
-        assert_eq!(bench.usage(None).1, left);
+        assert_eq!(bench.evicting.scan_deadlines_and_delete_expired(shortest()), Duration::ZERO);
+        assert_eq!(bench.quotas.usage(None).1, left);
     }
 }

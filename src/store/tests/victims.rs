@@ -70,14 +70,14 @@ fn counting(kib: u64, name: PolicyName) -> (Bench, Arc<AtomicUsize>) {
     let bench = with_limits(kib, None, name);
     let asked = Arc::new(AtomicUsize::new(0));
     let policy = evict::new(name, EvictOptions::default());
-    bench.index().lock().order = Order::new(Box::new(Counting { policy, asked: Arc::clone(&asked) }));
+    bench.base.index.lock().order = Order::new(Box::new(Counting { policy, asked: Arc::clone(&asked) }));
     (bench, asked)
 }
 
 fn put_by(bench: &Bench, name: &[u8], opener: Option<Opener>) {
     let mut staged = stage(bench, default_dir(bench), name, b"value").unwrap();
     staged.opener = opener;
-    bench.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, false).unwrap();
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn a_tenant_at_its_quota_steps_over_the_keys_of_others_once() {
         for n in 0..40 {
             put_in(&bench, t, format!("own{n}").as_bytes(), &VALUE).unwrap();
         }
-        assert_eq!(bench.counters.evicted_keys(), 38);
+        assert_eq!(bench.base.counters.evicted_keys(), 38);
         // A search should examine each of the 38 victims and the 500 other keys once. Allow twice that, since background
         // eviction may have searched too.
         let asked = asked.load(Ordering::Relaxed);
@@ -106,18 +106,18 @@ fn pinned_keys_are_stepped_over_once() {
     let (bench, asked) = counting(4096, PolicyName::MqChain);
     for n in 0..200 {
         let id = put(&bench, format!("pinned{n}").as_bytes(), b"x").unwrap();
-        bench.set_pinned(id, true).unwrap();
+        bench.attributes.set_pinned(id, true).unwrap();
     }
     for n in 0..50 {
         put(&bench, format!("{n}").as_bytes(), b"x").unwrap();
     }
-    bench.evict_to_percent(0);
-    assert_eq!((names(&bench).len(), bench.counters.evicted_keys()), (200, 50));
+    bench.evicting.evict_to_percent(0);
+    assert_eq!((names(&bench).len(), bench.base.counters.evicted_keys()), (200, 50));
     assert_eq!(asked.load(Ordering::Relaxed), 200 + 50);
-    let id = bench.child(default_dir(&bench), b"pinned77").unwrap();
-    bench.set_pinned(id, false).unwrap();
-    bench.evict_to_percent(0);
-    assert_eq!((names(&bench).len(), bench.child(default_dir(&bench), b"pinned77")), (199, None));
+    let id = bench.records.child(default_dir(&bench), b"pinned77").unwrap();
+    bench.attributes.set_pinned(id, false).unwrap();
+    bench.evicting.evict_to_percent(0);
+    assert_eq!((names(&bench).len(), bench.records.child(default_dir(&bench), b"pinned77")), (199, None));
     bench.sound();
 }
 
@@ -134,12 +134,15 @@ fn a_key_that_follows_a_pinned_one_can_be_evicted() {
         for n in 0..pinned {
             let key = format!("pinned{n:02}");
             put_by(&bench, key.as_bytes(), one);
-            bench.set_pinned(bench.child(default_dir(&bench), key.as_bytes()).unwrap(), true).unwrap();
+            bench
+                .attributes
+                .set_pinned(bench.records.child(default_dir(&bench), key.as_bytes()).unwrap(), true)
+                .unwrap();
         }
-        bench.evict_to_percent(0);
+        bench.evicting.evict_to_percent(0);
         put_by(&bench, b"next", one);
-        bench.evict_to_percent(0);
-        assert_eq!(bench.child(default_dir(&bench), b"next"), None, "{name:?}");
+        bench.evicting.evict_to_percent(0);
+        assert_eq!(bench.records.child(default_dir(&bench), b"next"), None, "{name:?}");
         assert_eq!(names(&bench).len(), pinned, "{name:?}");
         bench.sound();
     }
@@ -156,7 +159,7 @@ fn victims_that_cannot_be_deleted_wait_for_their_next_turn() {
         }
         let immutable = kept.iter().all(|name| bench.set_immutable(name.as_bytes(), true));
         let mut filled = Vec::new();
-        while bench.usage(None).0 + 2 * VALUE.len() as u64 <= 2048 * KIB {
+        while bench.quotas.usage(None).0 + 2 * VALUE.len() as u64 <= 2048 * KIB {
             filled.push(put(&bench, format!("v{}", filled.len()).as_bytes(), &VALUE));
         }
         // The first puts that need room may fail, but later ones must succeed.
@@ -164,9 +167,10 @@ fn victims_that_cannot_be_deleted_wait_for_their_next_turn() {
             put(&bench, name, &VALUE).ok();
         }
         let published: Vec<_> = (0..20).map(|n| put(&bench, format!("w{n}").as_bytes(), &VALUE)).collect();
-        let errors = bench.counters.eviction_errors.load(Ordering::Relaxed);
-        let inline = bench.counters.evictions_inline.load(Ordering::Relaxed);
-        let all_kept = kept.iter().all(|name| bench.child(default_dir(&bench), name.as_bytes()).is_some());
+        let errors = bench.base.counters.eviction_errors.load(Ordering::Relaxed);
+        let inline = bench.base.counters.evictions_inline.load(Ordering::Relaxed);
+        let all_kept =
+            kept.iter().all(|name| bench.records.child(default_dir(&bench), name.as_bytes()).is_some());
         let mortal = kept.iter().all(|name| bench.set_immutable(name.as_bytes(), false));
         if !immutable || !mortal {
             return;
@@ -176,7 +180,10 @@ fn victims_that_cannot_be_deleted_wait_for_their_next_turn() {
         }
         assert!(all_kept && errors > 0);
         assert!(errors <= 2 * kept.len() as u64, "{policy:?}: {errors}");
-        assert!(inline <= bench.counters.evicted_keys(), "{policy:?}: {inline} evictions were waited for");
+        assert!(
+            inline <= bench.base.counters.evicted_keys(),
+            "{policy:?}: {inline} evictions were waited for"
+        );
         bench.sound();
     }
 }

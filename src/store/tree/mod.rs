@@ -11,7 +11,7 @@ mod tenants;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
@@ -32,11 +32,7 @@ pub(crate) struct KeyTree {
 }
 
 impl KeyTree {
-    pub(super) fn new(
-        base: &SharedStoreParts,
-        records: &Arc<Records>,
-        lifetimes: &Arc<KeyLifetimes>,
-    ) -> Self {
+    pub(super) fn new(base: &Base, records: &Arc<Records>, lifetimes: &Arc<KeyLifetimes>) -> Self {
         KeyTree {
             lifetimes: Arc::clone(lifetimes),
             records: Arc::clone(records),

@@ -8,7 +8,7 @@ mod rounds;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreParts;
+use crate::store::base::Base;
 use crate::store::disk::Disk;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
@@ -31,7 +31,7 @@ pub(crate) struct WriteWatch {
 
 impl WriteWatch {
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         capacity: &Arc<SpaceAllocator>,

@@ -11,8 +11,8 @@ mod unnamed;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreParts;
-use crate::store::counting::shared::SharedCounters;
+use crate::store::base::Base;
+use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::editing::ValueEditor;
@@ -32,10 +32,6 @@ use crate::store::space::SpaceAllocator;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tree::KeyTree;
 use crate::store::write_watch::WriteWatch;
-
-pub use crate::store::attributes::change as attributes;
-pub use crate::store::disk::checksum;
-pub use crate::store::editing::edit;
 
 /// Stages and publishes values.
 pub(crate) struct ValueWriter {
@@ -57,14 +53,14 @@ pub(crate) struct ValueWriter {
     index: Arc<CheckedIndexLock>,
     writes: Arc<OpenWriteTable>,
     run_state: Arc<StartupRecoveryState>,
-    counters: Arc<SharedCounters>,
+    counters: Arc<Counters>,
     root: Arc<StoreRoot>,
 }
 
 impl ValueWriter {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreParts,
+        base: &Base,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,

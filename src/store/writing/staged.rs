@@ -9,7 +9,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
-use crate::store::counting::shared::RefusalCounter;
+use crate::store::counters::RefusalCounter;
 use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StatedChecksum, StreamingChecksum};
 use crate::store::disk::owner::Owner;
 use crate::store::disk::ready_files::PrecreatedStagingFile;
@@ -63,7 +63,7 @@ pub struct Staged {
     has_freed_room: bool,
     /// The client that writes the value. The eviction order groups the keys that one client uses in a row.
     pub opener: Option<Opener>,
-    pub(super) state: Arc<StagedState>,
+    pub(in crate::store) state: Arc<StagedState>,
     /// The value's running checksum, if it gets one.
     passing: Option<Arc<StreamingChecksum>>,
     pub(super) stated_checksum: Option<StatedChecksum>,
@@ -132,12 +132,6 @@ impl Staged {
         self.is_staged() && self.writer.target_key_and_node(self).is_ok_and(|(_, old)| old.is_none())
     }
 
-    /// The epoch that the tenant must be in for the value to be published: the one that the writer asked for, or
-    /// else the one in which the write began.
-    pub fn epoch(&self) -> Epoch {
-        self.expected.unwrap_or_else(|| self.writer.tree.epoch_shown_to_programs(&self.tenant_epoch))
-    }
-
     /// Makes the publication fail unless the tenant is at this epoch.
     pub fn expect_epoch(&mut self, epoch: Epoch) {
         self.expected = Some(epoch);
@@ -162,12 +156,6 @@ impl Staged {
         self.state.mark_failed_with_cause(cause);
     }
 
-    /// Records that a request to extend the value was refused for lack of space. The value can still be published,
-    /// unless its writer leaves it empty.
-    pub fn note_refusal(&mut self, cause: &Error) {
-        self.state.note_growth_refused(cause);
-    }
-
     /// Returns whether the value has lost data or was refused space.
     pub fn has_missed_anything(&self) -> bool {
         self.state.has_failed_or_was_refused_space()
@@ -176,11 +164,6 @@ impl Staged {
     /// Allows passthrough writes to the value, if the disk has ample free space (see `disk/headroom.rs`).
     pub fn leave_to_kernel(&self) {
         self.state.allow_passthrough(self.writer.disk.free_space_samples());
-    }
-
-    /// Returns whether passthrough writes to the value are allowed.
-    pub fn is_left_to_kernel(&self) -> bool {
-        self.state.allows_passthrough()
     }
 
     /// Returns whether the value has lost data, so that it can never be published.

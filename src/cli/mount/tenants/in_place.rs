@@ -52,7 +52,7 @@ impl InPlaceReloader {
         match file {
             Some(file)
                 if self.files.tenants.as_ref() != Some(&file.text)
-                    || self.store.tenants().would_file_change_any_tenant(&file).unwrap_or(false) =>
+                    || self.store.tenants.would_file_change_any_tenant(&file).unwrap_or(false) =>
             {
                 self.apply(file).map(|()| ReloadAnswer::Applied)
             }
@@ -64,7 +64,7 @@ impl InPlaceReloader {
     fn apply(&mut self, file: TenantsFile) -> Result<()> {
         let mut note = ProgressXattrWriter::new(self.store.path());
         let _listening = long_step::listen_to_progress(move |phase, count| note.set(phase, count));
-        self.store.tenants().check_declared_reserves(&file)?;
+        self.store.tenants.check_declared_reserves(&file)?;
         self.declarer.apply_and_invalidate(&file)?;
         log::info!("applied the tenants file {}", file.path.display());
         super::save_if_applied_to_stand_in(&self.store, &file);

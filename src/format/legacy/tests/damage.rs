@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 
-use crate::format::legacy::{MAX_STORAGE_KEY_BYTES, Malformed, Record, Span, StorageKey};
+use crate::format::legacy::storage_key::MAX_STORAGE_KEY_BYTES;
+use crate::format::legacy::{Malformed, Record, Span, StorageKey};
 use crate::format::legacy::{head, locate, locate_bytes};
 
 const HELLO: &[u8] = b"\x0a\x0bdefault\0a/b\x12\x05hello";

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::format::legacy::{FSDIR, LegacyPath, StorageKey};
-use crate::format::legacy::{canonical_path, fits, locate, locate_bytes, path, write};
+use crate::format::legacy::{canonical_path, fits, head, locate, locate_bytes, path};
 
 /// The directory of the fixtures. Its README describes them.
 fn fixtures() -> PathBuf {
@@ -64,7 +64,7 @@ fn records(fsdir: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
         assert_eq!(record.value.offset + record.value.bytes, bytes.len() as u64);
         let value = &bytes[record.value.offset as usize..];
         let mut again = Vec::new();
-        write(&mut again, &record.storage_key, &mut &value[..], record.value.bytes).unwrap();
+        again.extend([&head(&record.storage_key, record.value.bytes), &value[..]].concat());
         assert!(again == bytes, "{} is written otherwise", at.escape_ascii());
         assert_eq!(found.insert(key.to_vec(), value.to_vec()), None);
     }
@@ -174,6 +174,10 @@ fn what_is_written_for_mooncake() {
         let file = fsdir.join(OsStr::from_bytes(&path(&key)));
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         let mut file = fs::File::create_new(file).unwrap();
-        write(&mut file, &StorageKey::new(key).unwrap(), &mut &value[..], value.len() as u64).unwrap();
+        std::io::Write::write_all(
+            &mut file,
+            &[&head(&StorageKey::new(key).unwrap(), value.len() as u64), &value[..]].concat(),
+        )
+        .unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! (tests) Compares the parser with an independent second parser, on random records and random damage.
 
 use crate::format::legacy::{LegacyPath, StorageKey};
-use crate::format::legacy::{canonical_path, fits, head, locate_bytes, path, write};
+use crate::format::legacy::{canonical_path, fits, head, locate_bytes, path};
 use crate::random::Random;
 
 impl Random {
@@ -22,7 +22,7 @@ impl Random {
         let value = self.up_to(most);
         key.push(b'k');
         let mut bytes = Vec::new();
-        write(&mut bytes, &StorageKey::new(&key[..]).unwrap(), &mut &value[..], value.len() as u64).unwrap();
+        bytes.extend([&head(&StorageKey::new(&key[..]).unwrap(), value.len() as u64), &value[..]].concat());
         (key, value, bytes)
     }
 }

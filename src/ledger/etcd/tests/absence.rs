@@ -9,9 +9,10 @@ use uuid::Uuid;
 use crate::config::EtcdSettings;
 use crate::error::Kind;
 use crate::ledger::etcd::EtcdLedger;
+use crate::ledger::fleet::Presence;
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::tests::gateway::{Asked, Say, passing_on, serving, this};
-use crate::ledger::{Census, Ledger, Presence};
+use crate::ledger::{Census, Ledger};
 use crate::scope::{Generation, Mode, Scope};
 
 fn join(ledger: &EtcdLedger) -> Uuid {

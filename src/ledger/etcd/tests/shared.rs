@@ -11,10 +11,11 @@ use crate::key::Tenant;
 use crate::ledger::etcd::EtcdLedger;
 use crate::ledger::etcd::rows::{self, StorageRow};
 use crate::ledger::etcd::wire::{EtcdTransactionOp, Range};
+use crate::ledger::fleet::Presence;
 use crate::ledger::local::now_ms;
 use crate::ledger::row;
 use crate::ledger::tests::etcd_server::EtcdServer;
-use crate::ledger::{Ledger, Presence, RequestName, RequestState};
+use crate::ledger::{Ledger, RequestName, RequestState};
 use crate::scope::{Generation, Mode, Scope};
 
 fn tenant(name: &str) -> Scope {

@@ -20,8 +20,9 @@ use crate::key::RecordKind;
 use crate::os::RenameHow;
 use crate::store::counters::Reason;
 use crate::store::index::tenant_entry::Usage;
-use crate::store::legacy::OpenValue;
 use crate::store::lifetimes::ttl::own_ttl;
+use crate::store::reading::get::ReadFrom;
+use crate::store::records::open::OpenValue;
 use crate::store::recovery::fsck::{self, FsckIssue};
 use crate::store::tests::fsck::{Heard, LOOK};
 use crate::store::tests::{names_in, tenant};
@@ -131,7 +132,7 @@ impl World<'_> {
     }
 
     pub(super) fn evictions(&self) -> Evictions {
-        let counters = &self.store().counters;
+        let counters = &self.store().base.counters;
         let expired = counters.evictions[Reason::Expired as usize].load(Ordering::Relaxed);
         Evictions {
             for_room: counters.evicted_keys() - expired,
@@ -143,8 +144,8 @@ impl World<'_> {
 
     pub(super) fn read_accounts(&self) -> BTreeMap<&'static str, Account> {
         let account = |name: &'static str| {
-            let number = self.store().home(&tenant(name)).ok()?.number;
-            let index = self.store().index().lock();
+            let number = self.store().records.tenant_epoch(&tenant(name)).ok()?.number;
+            let index = self.store().base.index.lock();
             let attached = index
                 .linked_slots()
                 .filter(|&s| index.at(s).tenant == number && index.is_served_from_legacy_dir(index.id_of(s)));
@@ -188,7 +189,8 @@ impl World<'_> {
             self.writers.iter().flatten().map(|writer| writer.data.length as u64 + 2 * BLOCK_BYTES).sum();
         let moving: usize = self
             .store()
-            .index()
+            .base
+            .index
             .lock()
             .tenants
             .iter()
@@ -215,7 +217,7 @@ impl World<'_> {
         self.is_full
             || matches!(op, Op::Evict { .. })
             || self.is_squeezed
-            || self.store().index().lock().unlinked_bytes > STORE_QUOTA_BYTES
+            || self.store().base.index.lock().unlinked_bytes > STORE_QUOTA_BYTES
             || used + needs + if self.is_under_pressure { written } else { 0 } > low(STORE_QUOTA_BYTES)
             || self.binding.counts_keys() && self.binding_use().1 + WRITERS as u64 + 2 > low(MOST_KEYS)
             || self.binding.counts_keys() && self.tenant_of(op).is_some_and(has_many_empty_keys)
@@ -255,7 +257,7 @@ impl World<'_> {
         require!(
             *is_faulted || evictions.failed == 0,
             "an eviction fails on a sound disk: {:?}",
-            self.store().status().last_error
+            self.store().reporter.status().last_error
         );
         require!(
             *is_faulted || *is_tight || evictions.for_room == 0,
@@ -294,12 +296,17 @@ impl World<'_> {
     fn observe(&self) -> Result<Model> {
         let mut seen = Model::default();
         for name in TENANTS {
-            let Ok(top) = self.store().tenant_node(&tenant(name)) else { continue };
-            seen.limits.insert(name, self.store().tenant_limits(&tenant(name))?);
+            let Ok(top) = self.store().tree.tenant_node(&tenant(name)) else { continue };
+            seen.limits.insert(name, self.store().tree.tenant_limits(&tenant(name))?);
             read_tree(self.store(), top, Path::top(name), &mut seen.tree)?;
             // Every key should have a path. Add any that has none with a `?` prefix, so that the comparison fails and names
             // it.
-            for entry in self.store().list(self.store().unspelled(&tenant(name))?, 0, usize::MAX)?.iter() {
+            for entry in self
+                .store()
+                .tree
+                .list(self.store().tree.directory_for_non_path_keys(&tenant(name))?, 0, usize::MAX)?
+                .iter()
+            {
                 seen.tree.insert(
                     Path::top(name).join(&format!("?{}", entry.name.escape_ascii())),
                     Entry::Link(Vec::new()),
@@ -532,9 +539,13 @@ impl World<'_> {
 
     fn check_counters(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         let store = self.store();
-        require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
+        require!(
+            store.tree.check_index_consistency().is_empty(),
+            "the index is inconsistent: {:?}",
+            store.tree.check_index_consistency()
+        );
         // Measure the scheduled records again now, as the background thread would within milliseconds.
-        store.meter().remeasure_all_scheduled_value_sizes();
+        store.meter.remeasure_all_scheduled_value_sizes();
         let accounts = self.read_accounts();
         for (name, account) in accounts.iter().filter(|(name, _)| !self.is_closed(name)) {
             let keys = seen
@@ -561,7 +572,7 @@ impl World<'_> {
         let excuses =
             [(self.has_met_errors, "an earlier error"), (!self.pending.is_empty(), "a pending removal")];
         if !is_excused("nothing is left over between steps", &excuses) {
-            let used = store.usage(None).0;
+            let used = store.quotas.usage(None).0;
             let trash = names_in(&store.path().join("data/.trash"));
             let of_tenants: u64 = accounts.values().map(|account| account.bytes).sum();
             require!(
@@ -572,16 +583,16 @@ impl World<'_> {
             let writers = self.writers.iter().flatten().count();
             let values = staged.iter().filter(|name| !name.starts_with("ready.")).count();
             require!(values <= writers, "staging is not emptied: {staged:?}");
-            require!(store.index().lock().reserved_bytes == 0, "room stays reserved");
+            require!(store.base.index.lock().reserved_bytes == 0, "room stays reserved");
         }
         if matches!(outcome.op, Op::Background)
             && self.writers.iter().all(Option::is_none)
             && self.open_files.holds_nothing()
             && !is_excused("removed tenants leave memory", &[(outcome.had_loans, "records that may be lent")])
         {
-            let entries = store.index().lock().tenants_in_use();
+            let entries = store.base.index.lock().tenants_in_use();
             // A file that is open from before a crash refers to its tenant, as any open file does.
-            let allowed = accounts.len()..=accounts.len() + store.survivors().all().len();
+            let allowed = accounts.len()..=accounts.len() + store.survivors.all().len();
             require!(allowed.contains(&entries), "removed tenants stay in memory: {entries} entries");
         }
         Ok(())
@@ -590,9 +601,12 @@ impl World<'_> {
     /// The usage of a tenant's or all keys that are protected until a deadline. A put may pass a limit by that much.
     pub(super) fn retained(&self, name: Option<&str>) -> Usage {
         let number = name.map(|name| {
-            self.store().home(&tenant(name)).map_or(u32::MAX, |tenant_epoch| tenant_epoch.number)
+            self.store()
+                .records
+                .tenant_epoch(&tenant(name))
+                .map_or(u32::MAX, |tenant_epoch| tenant_epoch.number)
         });
-        self.store().index().lock().retentions.usage(number)
+        self.store().base.index.lock().retentions.usage(number)
     }
 
     fn check_quotas(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
@@ -673,7 +687,7 @@ impl World<'_> {
         };
         let Some(value) = self.model.value(path) else { return Ok(()) };
         let read_bytes = || {
-            let index = self.store().index().lock();
+            let index = self.store().base.index.lock();
             index
                 .tenants
                 .iter()
@@ -681,7 +695,8 @@ impl World<'_> {
                 .sum::<u64>()
         };
         let read_before = read_bytes();
-        let opened = node(self.store(), path).and_then(|id| self.store().open_value(id, None));
+        let opened = node(self.store(), path)
+            .and_then(|id| self.store().reader.open_value(id, None, ReadFrom::PageCache));
         let got = opened.map_err(|e| format!("a get fails: {e}"))?.map(|opened| content(&opened));
         require!(
             got.as_ref() == (!self.model.is_expired(path)).then_some(&*value.bytes),
@@ -719,21 +734,21 @@ fn content(OpenValue { file, attr, span }: &OpenValue) -> Vec<u8> {
 }
 
 fn read_tree(store: &Store, dir: NodeId, at: Path, tree: &mut Tree) -> Result<()> {
-    for entry in store.list(dir, 0, usize::MAX)?.iter() {
+    for entry in store.tree.list(dir, 0, usize::MAX)?.iter() {
         let path = at.join(&String::from_utf8_lossy(entry.name));
         if entry.kind == RecordKind::Directory {
             read_tree(store, entry.node, path, tree)?;
             continue;
         }
-        let Some(locked) = store.records().lock_key(entry.node)? else { continue };
-        let Some(opened) = store.records().open_value_of_locked_key(&locked)? else { continue };
+        let Some(locked) = store.records.lock_key(entry.node)? else { continue };
+        let Some(opened) = store.records.open_value_of_locked_key(&locked)? else { continue };
         let found = match entry.kind {
             RecordKind::Symlink => Entry::Link(content(&opened)),
             _ => Entry::Value(Value {
                 bytes: content(&opened).into(),
-                pinned: store.is_pinned(entry.node),
+                pinned: store.records.is_pinned(entry.node),
                 retained: store
-                    .lifetimes()
+                    .lifetimes
                     .retention_seconds_left(entry.node)
                     .map_or(0, |left| left.div_ceil(PERIOD_SECONDS)),
                 has_ttl: own_ttl(&opened.file)?.is_some(),

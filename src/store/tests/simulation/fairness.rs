@@ -22,7 +22,7 @@ pub(super) struct LaterPuts {
 impl LaterPuts {
     /// Starts the competing puts. `None` if the tenant is missing or a quota is exceeded, which a put need not fix.
     pub(super) fn start(store: &Arc<Store>, name: &str) -> Option<LaterPuts> {
-        let tenant_epoch = store.records().tenant_epoch(&tenant(name)).ok()?;
+        let tenant_epoch = store.records.tenant_epoch(&tenant(name)).ok()?;
         free_bytes(store, &tenant_epoch)?;
         let has_taken_room = Arc::new(AtomicBool::new(false));
         let taken = Arc::clone(&has_taken_room);
@@ -46,8 +46,8 @@ impl Drop for LaterPuts {
 
 /// The room under both the store's quota and the tenant's. `None` if one of them is exceeded.
 fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
-    let index = store.index().lock();
-    let in_store = store.quotas().quota_bytes().checked_sub(index.usage_against_store_quota().bytes)?;
+    let index = store.base.index.lock();
+    let in_store = store.quotas.quota_bytes().checked_sub(index.usage_against_store_quota().bytes)?;
     let quota = index.tenants[tenant_epoch.number as usize].quota_bytes.unwrap_or(u64::MAX);
     let in_tenant = quota.checked_sub(index.bytes_against_tenant_quota(tenant_epoch.number))?;
     Some(in_store.min(in_tenant))
@@ -55,7 +55,7 @@ fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
 
 /// Returns whether a later put of one block gets free space that a waiting, larger put is still collecting.
 fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
-    let wanted = store.index().lock().waiting.total_usage_to_add(Some(tenant_epoch.number)).bytes;
+    let wanted = store.base.index.lock().waiting.total_usage_to_add(Some(tenant_epoch.number)).bytes;
     let is_due =
         free_bytes(store, tenant_epoch).is_some_and(|free| (GRANT_BLOCK_BYTES..wanted).contains(&free));
     if !is_due || is_excused("a waiting put keeps its room", &[]) {
@@ -64,8 +64,7 @@ fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
     // Suspend fault injection, since the step's fault is meant for the waiting put's calls alone.
     let injector = crate::step::at_calls(None);
     let needs = SpaceRequest { bytes: GRANT_BLOCK_BYTES, key: false, is_content: false };
-    let is_admitted =
-        run_without_slow_work(|| store.space_allocator().reserve(tenant_epoch, needs, None)).is_ok();
+    let is_admitted = run_without_slow_work(|| store.capacity.reserve(tenant_epoch, needs, None)).is_ok();
     crate::step::at_calls(injector);
     is_admitted
 }

@@ -11,7 +11,7 @@ type Flood = fn(&std::sync::Arc<Store>, NodeId, &[u8]) -> Result<NodeId>;
 const VALUE: [u8; 16 << 10] = [7; 16 << 10];
 
 fn directory(store: &std::sync::Arc<Store>, parent: NodeId, name: &[u8]) -> Result<NodeId> {
-    store.make_dir(parent, name, Owner { mode: 0o755, ..owner() })
+    store.namespace.make_dir(parent, name, Owner { mode: 0o755, ..owner() })
 }
 
 /// The flood whose values stay open after their eviction.
@@ -23,7 +23,7 @@ const FLOODS: [(&str, Flood); 8] = [
     ("nested directories", |store, top, name| (0..8).try_fold(top, |at, _| directory(store, at, name))),
     ("empty keys", |store, top, name| put_in(store, top, name, b"")),
     ("tiny keys", |store, top, name| put_in(store, top, name, b"v")),
-    ("symbolic links", |store, top, name| store.make_symlink(top, name, b"target", owner())),
+    ("symbolic links", |store, top, name| store.namespace.make_symlink(top, name, b"target", owner())),
     ("an engine's puts", |store, top, name| put_in(store, directory(store, top, name)?, name, &VALUE)),
     ("temporary files", |store, top, name| put_in(store, top, &[name, b".tmp"].concat(), &VALUE)),
 ];
@@ -50,6 +50,7 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
             let [flooder, reserved, plain] = [&b"flooder"[..], b"reserved", b"plain"]
                 .map(|name| store.make_own_tenant(name, 0o700).unwrap());
             store
+                .tenants
                 .change_tenant_limits(&tenant("flooder"), |limits| {
                     limits.quota_bytes = Some(quota_bytes);
                     limits.evict = evict;
@@ -61,16 +62,18 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
             let mut held = Vec::new();
             for n in 0..1600 {
                 let made = flood(&store, flooder, n.to_string().as_bytes());
-                held.extend(made.iter().filter(|_| what == OPEN_VALUES).map(|id| store.keep_open(*id)));
+                held.extend(
+                    made.iter().filter(|_| what == OPEN_VALUES).map(|id| store.tree.count_as_open(*id)),
+                );
                 if let Err(e) = made {
                     // Only a mount protects a new directory from being reclaimed.
                     let is_refusal = matches!(e.kind(), Kind::TenantQuota | Kind::NoSpace | Kind::NotFound);
                     assert!(is_refusal, "{what}, {evict:?}: {e}");
                 }
-                store.evictor().evict_to_watermarks();
+                store.evicting.evict_to_watermarks();
             }
             let taken = {
-                let index = store.index().lock();
+                let index = store.base.index.lock();
                 index.tenant_of(flooder).unwrap().charged_bytes() + index.unlinked_bytes
             };
             assert!(taken <= quota_bytes + 2 * VALUE.len() as u64, "{what}, {evict:?}: {taken}");
@@ -79,7 +82,7 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
             assert_eq!(lost, 0, "{what}, {evict:?}");
             put(reserved, 20);
             assert_sound(&store);
-            store.close().unwrap();
+            store.lifecycle.close().unwrap();
         }
     }
 }

@@ -22,11 +22,11 @@ fn a_create_evicts_nothing_if_that_could_make_no_room_for_its_first_block() {
         for n in 0..keys {
             put(&store, n.to_string().as_bytes(), &VALUE).unwrap();
         }
-        store.sync_names().unwrap();
+        store.base.horizon.sync_filesystem_and_save_time().unwrap();
         disk.fill();
-        assert_eq!(store.quotas().sample_disk(0).unwrap().available_bytes, 0);
+        assert_eq!(store.quotas.sample_disk(0).unwrap().available_bytes, 0);
         stage(&store, default_dir(&store), b"new", b"").unwrap();
-        assert_eq!(store.counters.evicted_keys() > 0, evicts, "{keys} keys");
+        assert_eq!(store.base.counters.evicted_keys() > 0, evicts, "{keys} keys");
     }
     crate::step::set_single_threaded(false);
 }
@@ -42,10 +42,10 @@ fn a_value_above_its_tenants_quota_is_discarded_on_a_short_disk_with_that_quotas
     let store = open_store(&disk.store(), &StoreSettings::default()).unwrap();
     store.set_tenant_quota(&Tenant::default_tenant(), Some(1 << 20)).unwrap();
     let staged = stage(&store, default_dir(&store), b"k", &VALUE.repeat(64)).unwrap();
-    store.write_watch().sample_writes();
+    store.watch.sample_writes();
     assert!(!staged.is_doomed());
     disk.leave_bytes(4 << 20);
-    store.write_watch().sample_writes();
+    store.watch.sample_writes();
     assert_eq!(staged.lost().kind(), Kind::TenantQuota);
     crate::step::set_single_threaded(false);
 }

@@ -21,15 +21,15 @@ impl World<'_> {
         let store = self.store();
         let damage = |path: &Path| -> Result<bool> {
             let id = node(store, path)?;
-            let (tenant_epoch, place) = store.records().tenant_epoch_and_record_path(id)?;
+            let (tenant_epoch, place) = store.records.tenant_epoch_and_record_path(id)?;
             let RecordLookup::Record(file, attr, _) =
-                store.records().open_record(&tenant_epoch, &place, true)?
+                store.records.open_record(&tenant_epoch, &place, true)?
             else {
                 return Ok(false);
             };
-            let is_recent = !store.last_sync_tracker().was_created_before_last_sync(&file)
-                || !store.last_sync_tracker().is_before_last_sync(attr.mtime);
-            if store.is_attached(id) || !is_recent || is_marked_synced(&file)? {
+            let is_recent = !store.base.horizon.was_created_before_last_sync(&file)
+                || !store.base.horizon.is_before_last_sync(attr.mtime);
+            if store.records.is_in_legacy_directory(id) || !is_recent || is_marked_synced(&file)? {
                 return Ok(false);
             }
             // Overwrite the first byte, and keep the mtime. On a full disk, a value that begins with a hole stays intact.
@@ -41,7 +41,7 @@ impl World<'_> {
         let values = self.model.tree.iter().filter(|(_, entry)| **entry != Entry::Dir).map(|(path, _)| path);
         let damaged = values.filter(|path| damage(path).unwrap()).cloned().collect();
         let _injector = Injector::start(None, Some(("syncfs", libc::EIO)));
-        assert_eq!(store.sync_names().unwrap_err().errno(), libc::EIO);
+        assert_eq!(store.base.horizon.sync_filesystem_and_save_time().unwrap_err().errno(), libc::EIO);
         damaged
     }
 
@@ -52,22 +52,25 @@ impl World<'_> {
         let store = self.store();
         let mut torn = Vec::new();
         for path in self.model.tree.iter().filter(|(_, entry)| **entry != Entry::Dir).map(|(path, _)| path) {
-            let Some(id) = node(store, path).ok().filter(|id| !store.is_attached(*id)) else { continue };
-            let (tenant_epoch, place) = store.records().tenant_epoch_and_record_path(id).unwrap();
+            let Some(id) = node(store, path).ok().filter(|id| !store.records.is_in_legacy_directory(*id))
+            else {
+                continue;
+            };
+            let (tenant_epoch, place) = store.records.tenant_epoch_and_record_path(id).unwrap();
             let Ok(RecordLookup::Record(file, attr, record)) =
-                store.records().open_record(&tenant_epoch, &place, true)
+                store.records.open_record(&tenant_epoch, &place, true)
             else {
                 continue;
             };
             // A plain tenant keeps its files as ext4 does, and a checksum is verified only at a later open.
-            if store.last_sync_tracker().was_created_before_last_sync(&file)
+            if store.base.horizon.was_created_before_last_sync(&file)
                 || is_marked_synced(&file).unwrap()
-                || store.tree().is_plain(id)
+                || store.tree.is_plain(id)
                 || record.checksum.is_some()
             {
                 continue;
             }
-            require!(!store.is_pinned(id), "a pinned value is not on the disk: {path:?}");
+            require!(!store.records.is_pinned(id), "a pinned value is not on the disk: {path:?}");
             if attr.size_bytes > 0 && file.write_all_at(b"?", 0).is_ok() {
                 os::set_times(&file, SetTime::Keep, SetTime::At(attr.mtime)).unwrap();
             }
@@ -89,16 +92,19 @@ impl World<'_> {
     /// Whether an error has left an older copy of this key in the attached directory.
     pub(super) fn has_shadow(&self, path: &Path) -> bool {
         let store = self.store();
-        let place = node(store, path).and_then(|id| store.records().tenant_epoch_and_record_path(id));
+        let place = node(store, path).and_then(|id| store.records.tenant_epoch_and_record_path(id));
         place.is_ok_and(|(tenant_epoch, place)| {
-            store.index().lock().has_outdated_legacy_files(tenant_epoch.number, &place.key)
+            store.base.index.lock().has_outdated_legacy_files(tenant_epoch.number, &place.key)
         })
     }
 
     /// Expects the older attached copies of `paths` again, since a start that deletes a damaged record serves those.
     pub(super) fn expect_older_copies(&mut self, paths: &[Path], after: &mut Model) {
         let store = self.store().clone();
-        for path in paths.iter().filter(|path| node(&store, path).is_ok_and(|id| store.is_attached(id))) {
+        for path in paths
+            .iter()
+            .filter(|path| node(&store, path).is_ok_and(|id| store.records.is_in_legacy_directory(id)))
+        {
             for tree in [&mut self.model.tree, &mut after.tree] {
                 tree.extend(self.in_buckets.get(path).map(|entry| (path.clone(), entry.clone())));
             }
@@ -108,22 +114,22 @@ impl World<'_> {
     /// Makes the sync of one value fail.
     pub(super) fn fail_file(&self, path: &Path) {
         let id = node(self.store(), path).unwrap();
-        let file = self.store().attribute_file(id).unwrap().unwrap();
+        let file = self.store().attributes.open_record_for_attributes(id).unwrap().unwrap();
         let _injector = Injector::start(None, Some(("fsync", libc::EIO)));
-        assert_eq!(self.store().sync_value(id, &file, false).unwrap_err().errno(), libc::EIO);
+        assert_eq!(self.store().attributes.sync_value(id, &file, false).unwrap_err().errno(), libc::EIO);
     }
 
     /// Lets the store delete the values whose own sync has failed, and removes them from the expected states.
     pub(super) fn drop_damaged(&mut self, after: &mut Model) -> Verdict {
         let store = self.store().clone();
-        let damaged = store.disk().health().damaged_values();
+        let damaged = store.base.disk.health().damaged_values();
         if damaged.is_empty() {
             return Ok(());
         }
         let is_damaged = |path: &&Path| node(&store, path).is_ok_and(|id| damaged.contains(&id.0));
         let paths: Vec<Path> =
             self.model.tree.keys().chain(after.tree.keys()).filter(is_damaged).cloned().collect();
-        store.disk_check().check_disk(false);
+        store.disk_check.check_disk(false);
         for path in paths {
             require!(node(&store, &path).is_err(), "a value whose sync has failed stays: {path:?}");
             self.model.tree.remove(&path);
@@ -134,11 +140,11 @@ impl World<'_> {
 
     /// Performs the action `then` after a failed sync. A clean stop must fail, since it would declare every value intact.
     pub(super) fn go_on_after_failure(&mut self, then: AfterFailure) {
-        assert_eq!(self.store().status().state, "disk_failed");
+        assert_eq!(self.store().reporter.status().state, "disk_failed");
         if then == AfterFailure::Stop {
             self.writers.fill_with(|| None);
             self.open_files.let_go_of_all();
-            assert!(self.store().close().is_err(), "a stop is clean although values are damaged");
+            assert!(self.store().lifecycle.close().is_err(), "a stop is clean although values are damaged");
         }
     }
 
@@ -146,14 +152,14 @@ impl World<'_> {
     /// that the store has deleted.
     pub(super) fn recover_disk(&mut self, suspects: &[Path], after: &mut Model) -> Verdict {
         let store = self.store().clone();
-        let health = store.disk().health();
+        let health = store.base.disk.health();
         if health.is_failed() {
-            store.disk_check().check_disk(false);
+            store.disk_check.check_disk(false);
         }
         require!(
             !health.is_failed() && !health.has_unresolved_writeback_loss(),
             "a sound disk stays failed: {:?}",
-            store.status().last_error
+            store.reporter.status().last_error
         );
         for path in suspects.iter().filter(|path| node(&store, path).is_err()) {
             self.model.tree.remove(path);

@@ -15,6 +15,7 @@ use super::survivors::{BORROWER, Survivor};
 use super::world::{World, Writer};
 use crate::error::{Kind, Result};
 use crate::store::index::open_nodes::OpenGuard;
+use crate::store::reading::get::ReadFrom;
 use crate::store::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
 use crate::store::{Event, NodeId, Staged, Store};
 use crate::sync::Mutex;
@@ -37,9 +38,9 @@ impl Drop for Held {
     fn drop(&mut self) {
         if self.edits {
             // Ignore a failure: a removal or an injected error may refuse to end the edit, as at a real last close.
-            drop(self.store.end_edit(self.id, &self.file));
+            drop(self.store.editor.end_edit(self.id, &self.file));
         }
-        self.store.release(self.id, 1);
+        self.store.tree.release_references(self.id, 1);
     }
 }
 
@@ -113,14 +114,14 @@ impl OpenFiles {
     pub(super) fn connect(&self, store: &Store) {
         let Mount { daemons, revoked, .. } = std::mem::take(&mut *self.mount.lock());
         *self.mount.lock() = Mount { daemons: daemons + 1, revoked, ..Mount::default() };
-        store.survivors().set_mount_descriptors(self.mount.clone());
+        store.survivors.set_mount_descriptors(self.mount.clone());
         let mount = Arc::clone(&self.mount);
-        store.write_watch().set_disable_descriptors_callback(Arc::new(move |id, _, is_room_needed| {
+        store.watch.set_disable_descriptors_callback(Arc::new(move |id, _, is_room_needed| {
             let readable = &mut mount.lock().readable;
             !readable.contains(&id) || is_room_needed && readable.remove(&id)
         }));
         let mount = Arc::clone(&self.mount);
-        let events = store.events().subscribe();
+        let events = store.base.events.subscribe();
         std::thread::spawn(move || {
             for event in events {
                 if let Event::Emptied { known, .. } = &event {
@@ -237,8 +238,9 @@ impl World<'_> {
 
     /// The inodes of values that were being edited before the last start. An edit lasts until the file's readers close too.
     fn inherited_edits(&self) -> HashSet<u64> {
-        let survivors: HashMap<_, _> = self.store().survivors().all().into_iter().collect();
-        let inherited = self.store().writes().all().into_iter().filter(|it| survivors.contains_key(&it.node));
+        let survivors: HashMap<_, _> = self.store().survivors.all().into_iter().collect();
+        let inherited =
+            self.store().base.writes.all().into_iter().filter(|it| survivors.contains_key(&it.node));
         inherited.map(|it| it.file.metadata().unwrap().ino()).collect()
     }
 
@@ -249,7 +251,7 @@ impl World<'_> {
 
     /// Whether the store tracks deleted records whose descriptors it may have passed to clients.
     pub(super) fn has_loans(&self) -> bool {
-        let loans = &self.store().index().lock().loans;
+        let loans = &self.store().base.index.lock().loans;
         loans.deleted.len() > 0 || !loans.has_nothing_to_poll()
     }
 
@@ -265,7 +267,7 @@ impl World<'_> {
         }
         if self.open_files.held.len() + self.open_files.survivors.len() > MOST_HELD {
             self.open_files.let_go();
-            self.store().survivors().release_closed_and_count_unlinked();
+            self.store().survivors.release_closed_and_count_unlinked();
         }
         Ok(())
     }
@@ -273,9 +275,9 @@ impl World<'_> {
     /// Gets and keeps a record's descriptor as a client does, unless the store refuses. The store will not see its close.
     fn borrow(&mut self, id: NodeId, tenant: &'static str) -> Result<bool> {
         let store = Arc::clone(self.store());
-        let through = crate::os::Handles::on(store.disk().data_dir());
-        let file = match store.records().save_descriptors_passed_flag().and_then(|()| {
-            store.reader().open_value_to_pass_to_client(id, None, &through, false, |_, _| Ok(()))
+        let through = crate::os::Handles::on(store.base.disk.data_dir());
+        let file = match store.records.save_descriptors_passed_flag().and_then(|()| {
+            store.reader.open_value_to_pass_to_client(id, None, &through, false, |_, _| Ok(()))
         }) {
             Err(e) if e.kind() == Kind::Unsupported => return Ok(false),
             lent => Arc::new(lent?.ok_or_else(gone)?),
@@ -294,11 +296,11 @@ impl World<'_> {
     fn open_and_hold(&mut self, id: NodeId, tenant: &'static str, edits: bool) -> Result<()> {
         let store = Arc::clone(self.store());
         let file = match edits {
-            true => store.begin_edit(id)?.ok_or_else(gone)?.0,
-            false => Arc::new(store.open_value(id, None)?.ok_or_else(gone)?.file),
+            true => store.begin_changing_edit(id)?.ok_or_else(gone)?.0,
+            false => Arc::new(store.reader.open_value(id, None, ReadFrom::PageCache)?.ok_or_else(gone)?.file),
         };
-        store.retain(id)?;
-        let _open = store.keep_open(id);
+        store.tree.add_reference(id)?;
+        let _open = store.tree.count_as_open(id);
         self.open_files.mount.lock().open.insert(id, Arc::downgrade(&file));
         self.open_files.held.push_back(Held {
             store,

@@ -534,8 +534,8 @@ fn on_a_fragmented_disk_a_count_lacks_only_the_block_that_writeback_adds() {
     let records = disk.store().join("data/t");
     let on_disk = bytes_below(&records);
     assert!(!is_count_right(&records, on_disk - 8192, on_disk));
-    assert_eq!(world.store().reporter().check_against_disk().unwrap(), [""; 0]);
-    assert_eq!(world.store().usage(None).0, on_disk);
+    assert_eq!(world.store().reporter.check_against_disk().unwrap(), [""; 0]);
+    assert_eq!(world.store().quotas.usage(None).0, on_disk);
 }
 
 #[test]
@@ -602,13 +602,13 @@ fn a_failed_sync_loses_an_edit_that_no_stored_horizon_covers() {
     let mut world = World::new(&disk, Setup::of(WITHOUT_SYNCS));
     let key = Path::top("a").join("key");
     world.step(&put(&key, 100).into()).unwrap();
-    world.store().sync_names().unwrap();
+    world.store().base.horizon.sync_filesystem_and_save_time().unwrap();
     // Wait, so that the edit's mtime is later than the sync. The times of files come from a coarse clock.
     std::thread::sleep(crate::config::limits::CLOCK_STEP);
     let edit = Op::Edit { path: key.clone(), offset: 0, data: Data { tag: 2, length: 9 } };
     world.step(&edit.into()).unwrap();
     let injector = Injector::start(None, Some(("setxattr", libc::EROFS)));
-    world.store().sync_names().unwrap_err();
+    world.store().base.horizon.sync_filesystem_and_save_time().unwrap_err();
     drop(injector);
     world.step(&Op::FailSync(AfterFailure::Recovery).into()).unwrap();
     assert!(world.model.value(&key).is_none());
@@ -645,7 +645,7 @@ fn a_removal_moves_foreign_files_to_the_quarantine_of_a_full_xfs() {
         std::fs::write(disk.store().join(format!("data/t/a/notes.{n}")), "").unwrap();
     }
     disk.fill();
-    world.store().remove(&crate::store::tests::removal::of_tenant("a", 1)).unwrap();
+    world.store().removing.remove(&crate::store::tests::removal::of_tenant("a", 1)).unwrap();
     assert_eq!(std::fs::read_dir(disk.store().join("data/.quarantine")).unwrap().count(), strangers);
 }
 

@@ -15,9 +15,9 @@ use crate::store::Store;
 fn written_bytes_at_rest(store: &Arc<Store>) -> u64 {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
-        store.survivors().poll_open_files();
-        store.write_watch().sample_writes();
-        let bytes = store.writes().staged_bytes();
+        store.survivors.poll_open_files();
+        store.watch.sample_writes();
+        let bytes = store.base.writes.staged_bytes();
         if bytes == 0 || Instant::now() > deadline {
             return bytes;
         }
@@ -50,7 +50,7 @@ impl World<'_> {
         let attached: u64 = self.accounts.values().map(|account| account.attached_bytes).sum();
         let data = store.path().join("data");
         let on_disk = bytes_below(&data.join("t")) + bytes_below(&data.join(".trash"));
-        let (bytes, keys, _) = store.usage(None);
+        let (bytes, keys, _) = store.quotas.usage(None);
         require!(
             is_count_right(&data.join("t"), bytes, on_disk + attached),
             "usage is wrong at rest: {bytes}, not {on_disk} and {attached}"
@@ -58,7 +58,7 @@ impl World<'_> {
         let served = self.model.tree.keys().filter(|path| !self.model.is_dir(path)).count();
         require!(keys == served as u64, "the number of keys is wrong at rest: {keys}, not {served}");
         let written_bytes = written_bytes_at_rest(store);
-        let index = store.index().lock();
+        let index = store.base.index.lock();
         let left = [
             ("reserved bytes", index.reserved_bytes),
             ("reserved keys", index.reserved_keys),

@@ -36,8 +36,8 @@ pub(super) struct Survivor {
 impl Survivor {
     /// Whether a client holds this removed record open, and it is uncounted because removals still have files to delete.
     fn waits_for_trash(&self, store: &Store) -> bool {
-        let handle = store.records().handle_of(&*self.file);
-        let index = store.index().lock();
+        let handle = store.records.handle_of(&*self.file);
+        let index = store.base.index.lock();
         let is_listed = (0..index.loans.removed.len()).any(|at| index.loans.removed[at].handle == handle);
         self.holder == BORROWER && is_listed && index.has_undeleted()
     }
@@ -48,12 +48,13 @@ impl World<'_> {
     pub(super) fn keep_files_open(&mut self, is_clean: bool) {
         let store = Arc::clone(self.store());
         match is_clean {
-            true => store.survivors().snapshot_open_files_at_mount_end(),
-            false => (0..2).for_each(|_| store.survivors().poll_open_files()),
+            true => store.survivors.snapshot_open_files_at_mount_end(),
+            false => (0..2).for_each(|_| store.survivors.poll_open_files()),
         }
         self.excuse_loans_of_unfinished_removals();
         let may_have_checkpoint = self.in_buckets_is_empty() && !self.is_full;
-        let is_calm = !self.has_met_errors && !store.run_state().was_last_stop_unclean() && !self.is_moving();
+        let is_calm =
+            !self.has_met_errors && !store.base.run_state.was_last_stop_unclean() && !self.is_moving();
         self.open_files.expects_checkpoint =
             is_clean && is_calm && may_have_checkpoint && self.pending.is_empty();
         // Skip the staged files of the tenant that must stay within its reserved bytes, which they would exceed.
@@ -97,7 +98,7 @@ impl World<'_> {
                 drop(survivor.file.write_all_at(&vec![7; bytes], end));
             }
             // If the file is too large, the first check disables its descriptor, and the second truncates it.
-            (0..2).for_each(|_| self.store().write_watch().sample_writes());
+            (0..2).for_each(|_| self.store().watch.sample_writes());
         }
     }
 
@@ -117,7 +118,7 @@ impl World<'_> {
         require!(
             !std::mem::take(&mut files.expects_checkpoint)
                 || is_faulted
-                || store.run_state().is_from_checkpoint(),
+                || store.base.run_state.is_from_checkpoint(),
             "open files make a hand-over scan the store: {} of them",
             files.survivors.len()
         );
@@ -142,8 +143,8 @@ impl World<'_> {
                 (attr.ino, os::unlinked_bytes(&*it.file).min(attr.size_bytes))
             };
             let held: u64 = counted.map(inode).collect::<std::collections::HashMap<_, _>>().values().sum();
-            let open = store.home(&tenant(name)).map_or(0, |tenant_epoch| {
-                store.index().lock().open_bytes.total_bytes_of_tenant(tenant_epoch.number)
+            let open = store.records.tenant_epoch(&tenant(name)).map_or(0, |tenant_epoch| {
+                store.base.index.lock().open_bytes.total_bytes_of_tenant(tenant_epoch.number)
             });
             require!(
                 open >= held,

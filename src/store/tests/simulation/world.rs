@@ -141,7 +141,7 @@ impl<'a> World<'a> {
         .unwrap();
         let settings = StoreSettings { quota, durability, checksum, policy, keep_awake: false, ..base };
         let store = open_pending(&disk.store(), &settings, &[]).unwrap();
-        for name in TENANTS.into_iter().filter(|name| store.home(&tenant(name)).is_err()) {
+        for name in TENANTS.into_iter().filter(|name| store.records.tenant_epoch(&tenant(name)).is_err()) {
             store.make_own_tenant(name.as_bytes(), 0o755).unwrap();
         }
         let mut world = World {
@@ -206,7 +206,9 @@ impl<'a> World<'a> {
     }
 
     pub(super) fn has_unnamed_writer(&self, writer: usize) -> bool {
-        self.writers[writer].as_ref().is_some_and(|writer| !self.store().is_named(writer.staged.node()))
+        self.writers[writer]
+            .as_ref()
+            .is_some_and(|writer| !self.store().tree.is_visible_or_staged_in_directory(writer.staged.node()))
     }
 
     /// Whether a pending removal covers the tenant.
@@ -228,7 +230,7 @@ impl<'a> World<'a> {
         let tenant = self.tenant_of(op);
         let is_tight = self.is_tight(op);
         self.is_write_cut = false;
-        let failures = self.store().disk_check().disk_status().failures;
+        let failures = self.store().disk_check.disk_status().failures;
         let damaged = matches!(op, Op::FailSync(_)).then(|| self.lose_writes());
         let torn = matches!(op, Op::CutPower).then(|| self.tear_unsynced_values()).transpose()?;
         let shadowing: Vec<_> =
@@ -250,7 +252,7 @@ impl<'a> World<'a> {
         let injector = Injector::start(*fault, self.broken);
         let result = self.act(op);
         later_puts.map_or(Ok(()), LaterPuts::end)?;
-        let has_disk_failed = self.store().disk_check().disk_status().failures > failures;
+        let has_disk_failed = self.store().disk_check.disk_status().failures > failures;
         let restarts = injector.0.borrow().has_crashed
             || matches!(
                 op,
@@ -285,7 +287,7 @@ impl<'a> World<'a> {
         require!(
             !has_disk_failed || injected.has_failed_sync || damaged.is_some(),
             "one file's error fails the disk: {:?}",
-            self.store().status().last_error
+            self.store().reporter.status().last_error
         );
         self.drop_damaged(&mut after)?;
         if has_disk_failed {
@@ -355,7 +357,8 @@ impl<'a> World<'a> {
             Op::CutPower if self.broken.is_some() || self.is_editing(None) => return None,
             // Do not hold an attached value open, because a removal would wait for the readers of its bucket file.
             Op::Hold { path, .. }
-                if node(self.store(), path).is_ok_and(|id| self.store().is_attached(id)) =>
+                if node(self.store(), path)
+                    .is_ok_and(|id| self.store().records.is_in_legacy_directory(id)) =>
             {
                 return None;
             }
@@ -388,8 +391,13 @@ impl<'a> World<'a> {
 
     /// The path that a staged value would get now; `None` if its directory is gone.
     fn path_of(&self, staged: &Staged, tenant: &'static str) -> Option<Path> {
-        let (parent, name) = self.store().last_place(staged.node()).ok()?;
-        let dir = self.store().identity(parent).ok().filter(|_| self.store().is_named(parent))?;
+        let (parent, name) = self.store().records.last_parent_and_name(staged.node()).ok()?;
+        let dir = self
+            .store()
+            .tree
+            .tenant_key_and_record_location(parent)
+            .ok()
+            .filter(|_| self.store().tree.is_visible_or_staged_in_directory(parent))?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Some(Path { tenant, key: text(dir.key.as_bytes()) }.join(&text(&name)))
     }
@@ -427,7 +435,8 @@ impl<'a> World<'a> {
     /// Returns whether a directory rename still has records to move to their new keys.
     pub(super) fn is_moving(&self) -> bool {
         self.store()
-            .index()
+            .base
+            .index
             .lock()
             .tenants
             .iter()
@@ -438,7 +447,8 @@ impl<'a> World<'a> {
     pub(super) fn moving_tenant(&self) -> Option<&'static str> {
         let is_moving = |name| {
             self.store()
-                .home(&tenant(name))
+                .records
+                .tenant_epoch(&tenant(name))
                 .is_ok_and(|tenant_epoch| tenant_epoch.relocation.has_unfinished_directory_rename())
         };
         TENANTS.into_iter().find(|name| is_moving(*name))
@@ -460,11 +470,11 @@ impl<'a> World<'a> {
         let store = Arc::clone(self.store());
         let dirs = || self.model.tree.keys().filter(|path| self.model.is_dir(path) && !path.key.is_empty());
         let is_recorded = |path: &Path| {
-            node(&store, path).is_ok_and(|id| store.index().lock().dir(id).is_ok_and(|dir| dir.recorded))
+            node(&store, path).is_ok_and(|id| store.base.index.lock().dir(id).is_ok_and(|dir| dir.recorded))
         };
         let keeps = |name| {
             node(&store, &Path::top(name))
-                .and_then(|top| store.attributes().removals_keep_directories(top))
+                .and_then(|top| store.attributes.removals_keep_directories(top))
                 .unwrap()
         };
         let is_kept = |path: &&Path| {
@@ -504,7 +514,7 @@ impl<'a> World<'a> {
         self.has_met_errors = is_faulted && first.is_some();
         self.store = Some(first.map_or_else(open, Ok).map_err(|e| format!("the store does not start: {e}"))?);
         self.has_inherited_errors =
-            had_errors && self.is_editing(None) && self.store().run_state().is_from_checkpoint();
+            had_errors && self.is_editing(None) && self.store().base.run_state.is_from_checkpoint();
         self.open_files.connect(self.store());
         Ok(is_faulted)
     }
