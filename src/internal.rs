@@ -67,11 +67,11 @@ impl Filler {
 
     /// Makes the values durable.
     pub fn sync(&self) -> Result<()> {
-        self.store.base.horizon.sync_filesystem_and_save_time()
+        self.store.horizon.sync_filesystem_and_save_time()
     }
 
     /// Stops the store cleanly.
     pub fn close(&self) -> Result<()> {
-        self.store.lifecycle.close()
+        self.store.close()
     }
 }

@@ -177,7 +177,7 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), EarlyExit> {
     let opened = removals.wait_until_open(update);
     let update = &mut |phase: &str, count, total| shown.update_with_total(phase, count, total);
     let options = ImportOptions { replace: args.replace };
-    let imported = opened.and_then(|()| sources.import(&removals.store().importer, options, update));
+    let imported = opened.and_then(|()| sources.import(removals.store(), options, update));
     let closed = removals.close();
     drop(shown);
     let summary = imported?;

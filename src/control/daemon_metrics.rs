@@ -14,30 +14,30 @@ pub(super) fn add_daemon_metrics(m: &mut Metrics, store: &Store) {
     m.gauge(
         "fencefs_uptime_seconds",
         "Time since this daemon opened the store.",
-        store.base.run_state.time_since_store_ready().as_secs(),
+        store.run_state.time_since_store_ready().as_secs(),
     );
     let help =
         "Whether the previous daemon ended without closing the store; 0 after an upgrade or an unmount.";
-    m.gauge("fencefs_unclean_start", help, store.base.run_state.started_after_crash());
+    m.gauge("fencefs_unclean_start", help, store.run_state.started_after_crash());
     let mut family =
         m.gauges("fencefs_kernel_lacks", "Whether the kernel was found to lack a feature of FUSE.");
     for feature in FuseKernelFeature::ALL {
         family.sample(&[("feature", feature.name())], kernel::is_feature_missing(feature));
     }
     let help = "Whether a stand-in serves while the store is being scanned or loaded.";
-    m.gauge("fencefs_store_opening", help, store.base.disk.path_of_store_being_opened().is_some());
+    m.gauge("fencefs_store_opening", help, store.disk.path_of_store_being_opened().is_some());
     let help = "How many records or keys the current phase of opening the store has handled; otherwise 0.";
-    let progress = store.base.disk.path_of_store_being_opened().and_then(lock_file::open_or_close_progress);
+    let progress = store.disk.path_of_store_being_opened().and_then(lock_file::open_or_close_progress);
     m.gauge("fencefs_store_opening_progress", help, progress.map_or(0, |(_, count)| count));
     let disk = store.disk_check.disk_status();
     m.gauge("fencefs_disk_up", "Whether the store's disk works.", disk.failure.is_none());
-    let in_force = store.base.disk.stand_in_cause();
+    let in_force = store.disk.stand_in_cause();
     let help = "Whether a stand-in serves for this cause: opening, drive, store, coordinator or daemon.";
     let mut family = m.gauges("fencefs_stand_in", help);
     for cause in StandInCause::ALL {
         family.sample(&[("cause", cause.name())], in_force == Some(cause));
     }
-    if let Some(drive) = store.base.disk.missing_drive().filter(|_| in_force == Some(StandInCause::Drive)) {
+    if let Some(drive) = store.disk.missing_drive().filter(|_| in_force == Some(StandInCause::Drive)) {
         m.gauges(
             "fencefs_drive_missing",
             "Present, and 1, while a stand-in serves because the drive in the label is missing, has failed or hangs.",

@@ -142,7 +142,7 @@ pub(super) fn require_allowed_in_stand_in(
     } else {
         RequestTargetKind::Other
     };
-    match stand_in::look_up_treatment(&store.base.disk, RequestKind::Control(line), subject) {
+    match stand_in::look_up_treatment(&store.disk, RequestKind::Control(line), subject) {
         served @ (StandInTreatment::Serve | StandInTreatment::Warn) => Ok(served),
         StandInTreatment::Wait | StandInTreatment::Refuse | StandInTreatment::Fail => {
             Err(stand_in::needs_real_store_error(store))
@@ -165,7 +165,7 @@ fn dispatch_command(
         }
         ControlLine::EndEvents => {
             require_store_admin(asker, "ending the event feed")?;
-            removals.store().base.events.publish_event(EventsFileEntry::End);
+            removals.store().events.publish_event(EventsFileEntry::End);
             Map::new()
         }
         ControlLine::AwaitedRemoval { scope, mode, id, limit } => {

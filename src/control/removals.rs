@@ -145,7 +145,7 @@ impl Removals {
         };
         if let Err(e) = prepare(&store, &catch_up) {
             ledger.leave(store.storage().identity());
-            return store.lifecycle.close().and(Err(e));
+            return store.close().and(Err(e));
         }
         let agent = RemovalAgent::start(&store, Arc::clone(&ledger), membership, standing.acked)?;
         Ok(Arc::new(Removals {
@@ -168,7 +168,7 @@ impl Removals {
         self.agent.stop();
         self.agent.publish_tenants_to_fleet(true);
         self.ledger.leave(self.store.storage().identity());
-        self.store.lifecycle.close()
+        self.store.close()
     }
 
     /// Drops, in the background, the ledger's rows of tenants that were deleted under earlier daemons.
@@ -369,7 +369,7 @@ impl Removals {
                     ),
                 ));
             }
-            progress("removed records", self.store.base.counters.removed_records.load(Ordering::Relaxed));
+            progress("removed records", self.store.counters.removed_records.load(Ordering::Relaxed));
             if let Err(mpsc::RecvTimeoutError::Disconnected) = outcomes.recv_timeout(limits::STAGED_POLL) {
                 return Err(Error::new(Kind::Busy, "the store is being closed"));
             }

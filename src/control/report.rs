@@ -122,7 +122,7 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
             .zip(&counts)
             .map(|(it, counts)| tenant_entry(store, it, counts))
             .collect(),
-        counts_since_ms: Some(store.base.counters.since_ms.load(Ordering::Relaxed)),
+        counts_since_ms: Some(store.counters.since_ms.load(Ordering::Relaxed)),
         hits: Some(of_store.hits),
         misses: of_store.misses,
         sizing: Some(store.hits.hit_ratio_estimates(audience)),
@@ -134,9 +134,9 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
         disk_error_ms: disk.failure.as_ref().map(|failure| failure.since_ms),
         disk_error: disk.failure.map(|failure| failure.cause),
         disk_failures: disk.failures,
-        missing_drive: store.base.disk.missing_drive().map(|drive| drive.path.clone()),
+        missing_drive: store.disk.missing_drive().map(|drive| drive.path.clone()),
         stand_in: stand_in_reason(store, audience.is_store()),
-        stand_in_cause: store.base.disk.stand_in_cause().map(|cause| cause.name().to_owned()),
+        stand_in_cause: store.disk.stand_in_cause().map(|cause| cause.name().to_owned()),
         lost_values: disk.lost_values,
         quarantined: Some(of_store.quarantined),
         options: Some(visible_options_in_force(removals, audience.own_tenant().is_some())),
@@ -170,9 +170,8 @@ fn generation_shown_to(removals: &Removals, audience: &Audience, applied: u64) -
 
 /// Why a temporary stand-in serves in place of the real store, if one does. A tenant is not told others' key counts.
 pub(super) fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<String> {
-    let Some(opening) = store.base.disk.path_of_store_being_opened() else {
+    let Some(opening) = store.disk.path_of_store_being_opened() else {
         return store
-            .base
             .disk
             .missing_drive()
             .and(store.disk_check.disk_status().failure)
@@ -451,7 +450,7 @@ pub fn metrics(
         status.misses,
     );
     let publications = match totals.is_store() {
-        true => removals.store().base.counters.publications.load(Ordering::Relaxed),
+        true => removals.store().counters.publications.load(Ordering::Relaxed),
         false => counts.iter().map(|counts| counts.publications).sum(),
     };
     m.counter("fencefs_publications_total", "Values published.", publications);
@@ -508,7 +507,7 @@ pub fn metrics(
 
 /// Adds the metrics that are not counted by tenant, and so would tell of other tenants.
 fn add_metrics_of_whole_store(m: &mut Metrics, removals: &Removals) {
-    let counters = &removals.store().base.counters;
+    let counters = &removals.store().counters;
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     m.counter("fencefs_abandoned_total", "Staged values that were discarded.", load(&counters.abandoned));
     let help = "Allocated bytes of published values.";

@@ -222,7 +222,7 @@ fn treatments_if_store_opening_or_missing(
 
 /// The error of a command that needs the real store while a temporary stand-in serves.
 pub(super) fn needs_real_store_error(store: &Store) -> Error {
-    let why = match store.base.disk.missing_drive() {
+    let why = match store.disk.missing_drive() {
         Some(drive) if drive.cause() != StandInCause::Drive => format!(
             "the mount serves {}; a stand-in cannot do this, so repeat it once the store serves (fencefs doctor names the cure)",
             drive.cause().message_phrase()

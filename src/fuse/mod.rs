@@ -1,10 +1,7 @@
 //! The mount: close-to-open semantics over the store, and the virtual files.
 //!
-//! `mount/dispatch.rs` hands each request to a *component*: a folder with one type, whose fields list all that it can
-//! reach. A component calls only the shared tables and lower components. `mount/fs.rs` builds them in that order.
-//! The head of each folder lists the mount's components that it calls. Its fields also show those of the store.
-
-#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+//! `mount/dispatch.rs` hands each request to a *component*: a folder with one type. Its fields are its state, the lower
+//! components that it calls, the shared tables (`shared`) and the store. `mount/fs.rs` builds the components, lowest first.
 
 mod access;
 #[cfg(feature = "failpoints")]
@@ -24,11 +21,6 @@ mod kernel_cache;
 mod loads;
 mod locked_dirs;
 mod lookup_counts;
-#[allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "the mount hands the store's parts to the components"
-)]
 mod mount;
 mod namespace;
 mod node_view;
@@ -40,12 +32,12 @@ mod read_window;
 mod reply;
 mod resolver;
 mod scheduler;
+mod shared;
 mod stand_in;
 mod takeover;
 #[cfg(test)]
 mod tests;
 mod tickets;
-#[allow(clippy::disallowed_types, reason = "the control file's commands run on `Removals`")]
 mod virtual_files;
 mod writes;
 

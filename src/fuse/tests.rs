@@ -25,7 +25,7 @@ pub(super) fn quiet() -> (TempDir, Arc<TestFs>) {
     let path = dir.path().join("store");
     let settings = StoreSettings::default();
     let removals = Removals::open(&path, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
-    removals.store().lifecycle.stop_periodic_threads();
+    removals.store().stop_periodic_threads();
     let top = removals.store().tree.tenant_node(&Tenant::default_tenant()).unwrap();
     let inodes = InodeNumberMap::new(removals.store(), top);
     (

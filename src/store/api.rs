@@ -1,4 +1,4 @@
-//! [`Store`], the facade of the engine. It builds the components and holds them.
+//! [`Store`] holds the components. It builds them, and takes the steps of a start and of a stop in their order.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::config::StoreSettings;
 use crate::error::Result;
 use crate::ledger::{Pending, StorageFile};
+use crate::os::memory;
 use crate::store::StoreDirectoryOutline;
 use crate::store::attributes::AttributeWriter;
 use crate::store::base::Base;
@@ -13,35 +14,34 @@ use crate::store::disk_check::DiskCheck;
 use crate::store::editing::ValueEditor;
 use crate::store::eviction::Evictor;
 use crate::store::hits::HitCounter;
-use crate::store::importing::Importer;
 use crate::store::keeper::BackgroundKeeper;
-use crate::store::lifecycle::Lifecycle;
-use crate::store::lifecycle::opening::mark_open_and_build_shared_parts;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
 use crate::store::namespace::NamespaceEditor;
+use crate::store::opening::mark_open_and_build_shared_parts;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::recovery::Recovery;
+use crate::store::recovery::checkpoint::{CleanStopMark, take_clean_stop_mark};
 use crate::store::removal::Removing;
 use crate::store::reporting::StatusReporter;
+use crate::store::root::store_root::NO_ROOM_TO_START_MESSAGE;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::SpaceAllocator;
 use crate::store::stand_in::StandInTransfer;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tenants::TenantEditor;
+use crate::store::threads::turn::TimeSlice;
 use crate::store::tree::KeyTree;
 use crate::store::write_watch::WriteWatch;
 use crate::store::writing::ValueWriter;
 
 /// An open store. Dropping it stops its threads, and the lock is released once they and every [`Staged`] have ended.
-pub struct Store {
-    pub(crate) lifecycle: Arc<Lifecycle>,
+pub(crate) struct Store {
     pub(crate) keeper: Arc<BackgroundKeeper>,
     pub(crate) reporter: Arc<StatusReporter>,
-    pub(crate) importer: Arc<Importer>,
     pub(crate) recovery: Arc<Recovery>,
     pub(crate) stand_in_state: Arc<StandInTransfer>,
     pub(crate) disk_check: Arc<DiskCheck>,
@@ -63,10 +63,10 @@ pub struct Store {
     pub(crate) meter: Arc<SpaceMeter>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) records: Arc<Records>,
-    pub(crate) base: Arc<Base>,
+    base: Arc<Base>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, base } except { lifecycle, keeper, reporter, importer, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, base } except { keeper, reporter, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -74,9 +74,18 @@ impl std::fmt::Debug for Store {
     }
 }
 
+/// The layers above reach the lowest parts as fields of the store.
+impl std::ops::Deref for Store {
+    type Target = Base;
+
+    fn deref(&self) -> &Base {
+        &self.base
+    }
+}
+
 impl Drop for Store {
     fn drop(&mut self) {
-        self.lifecycle.stop_periodic_threads();
+        self.stop_periodic_threads();
         self.base.disk.join_read_ahead_thread();
     }
 }
@@ -184,8 +193,6 @@ impl Store {
         ));
         let recovery =
             Arc::new(Recovery::new(&base, &records, &lifetimes, &removing, &mover, &survivors, &tenants));
-        let importer =
-            Arc::new(Importer::new(&base, &records, &quotas, &removing, &tree, &reader, &writer, &tenants));
         let reporter = Arc::new(StatusReporter::new(
             &base,
             &records,
@@ -201,26 +208,9 @@ impl Store {
             &base, &records, &quotas, &meter, &lifetimes, &evicting, &removing, &mover, &survivors, &tenants,
             &recovery,
         ));
-        let lifecycle = Arc::new(Lifecycle::new(
-            &base,
-            &records,
-            &quotas,
-            &meter,
-            &lifetimes,
-            &capacity,
-            &removing,
-            &mover,
-            &survivors,
-            &watch,
-            &tenants,
-            &disk_check,
-            &recovery,
-        ));
         let store = Arc::new(Store {
-            lifecycle,
             keeper,
             reporter,
-            importer,
             recovery,
             stand_in_state,
             disk_check,
@@ -244,8 +234,86 @@ impl Store {
             records,
             base,
         });
-        store.lifecycle.start(opening.stop, opening.has_room, progress)?;
+        store.start(opening.stop, opening.has_room, progress)?;
         Ok(store)
+    }
+
+    /// Recovers the store whose parts were just built, and starts its threads, except the one for eviction and expiry.
+    fn start(
+        &self,
+        stop: Option<CleanStopMark>,
+        has_room: bool,
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Result<()> {
+        self.records.load_descriptors_passed_flag()?;
+        self.tenants.load_tenants()?;
+        self.quotas.update_limits_for_disk_size();
+        let (undeleted, open) = self.recovery.recover(stop, progress)?;
+        self.survivors.adopt_open_files_and_finish_edits(open);
+        if !has_room {
+            self.evict_until_store_can_be_marked_open()?;
+        }
+        if let Err(e) = self.records.note_bits_denied_by_loaded_directories() {
+            log::warn!("cannot note the modes of the directories: {e}");
+        }
+        memory::release_free_pages();
+        self.recovery.save_sync_time_and_report_losses()?;
+        self.lifetimes.ttl_tracking_state().restart_deadline_scan();
+        // If this fails, only the usage count is wrong, so note the error and let the start continue.
+        if let Err(e) = self.removing.count_usage_of_undeleted_records(undeleted) {
+            self.base
+                .errors
+                .note_private_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
+        }
+        self.base.run_state.note_ready();
+        self.disk_check.start_disk_check()?;
+        self.watch.start_sampling_thread()?;
+        self.quotas.wake_background_eviction();
+        Ok(())
+    }
+
+    /// Evicts keys until the backing filesystem's quota lets the start write the mark that says the store is open.
+    fn evict_until_store_can_be_marked_open(&self) -> Result<()> {
+        log::warn!("the store's filesystem has no room for a start, so keys are evicted first");
+        let data = self.base.disk.data_dir();
+        let mark_open = || {
+            take_clean_stop_mark(data)?;
+            self.base.run_state.mark_store_open_on_disk(data)?;
+            // The rest of the start creates files too.
+            data.create_unnamed_file().map(drop)
+        };
+        self.capacity
+            .evict_until_step_succeeds(mark_open)
+            .map_err(|e| if e.is_full_disk() { e.context(NO_ROOM_TO_START_MESSAGE) } else { e })?;
+        self.base.root.record_whether_closed_cleanly(false);
+        Ok(())
+    }
+
+    /// Ends all mutations and writes the state of a clean stop. Called once, after the last mount is gone.
+    pub(crate) fn close(&self) -> Result<()> {
+        self.stop_periodic_threads();
+        self.base.disk.delete_idle_precreated_files(true);
+        self.survivors.stop_polling_open_files();
+        self.survivors.save_puts_at_stop();
+        self.disk_check.delete_values_with_write_errors()?;
+        self.mover
+            .advance_all_directory_renames(crate::config::limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
+        if !self.meter.remeasure_all_scheduled_value_sizes() {
+            self.base.run_state.invalidate_checkpoint();
+        }
+        self.recovery.join_eviction_order_writer();
+        self.removing.ownership_proof_task().join();
+        self.recovery.save_clean_stop_state()?;
+        self.recovery.clear_unclean_stop_mark()?;
+        self.base.root.record_whether_closed_cleanly(true);
+        Ok(())
+    }
+
+    /// Stops the periodic threads: those that evict and expire keys, watch the size of open files, and check the disk.
+    pub(crate) fn stop_periodic_threads(&self) {
+        self.quotas.background_eviction_signal().stop();
+        self.base.writes.stop_sampling_loop();
+        self.base.disk.health().checker_wake_signal().stop();
     }
 
     /// The store's directory.

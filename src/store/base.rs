@@ -17,15 +17,15 @@ use crate::store::root::store_root::StoreRoot;
 /// The parts that every component reaches through its field `base`.
 pub(crate) struct Base {
     pub(crate) disk: Arc<Disk>,
-    pub(crate) horizon: Arc<LastSyncTracker>,
+    pub(crate) horizon: LastSyncTracker,
     pub(crate) index: Arc<CheckedIndexLock>,
     pub(crate) writes: Arc<OpenWriteTable>,
     pub(crate) events: Arc<StoreEventChannels>,
     pub(crate) errors: Arc<BackgroundErrorLog>,
-    pub(super) sizing: Arc<SharedHitRatioEstimator>,
-    pub(crate) run_state: Arc<StartupRecoveryState>,
+    pub(super) sizing: SharedHitRatioEstimator,
+    pub(crate) run_state: StartupRecoveryState,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) settings: Arc<StoreSettings>,
+    pub(crate) settings: StoreSettings,
     /// The store's directory and its lock. Fields are dropped in order, so this one is last, to release the lock last.
     pub(crate) root: Arc<StoreRoot>,
 }

@@ -96,6 +96,6 @@ pub(crate) fn watch_supervisor(store: &Arc<Store>, place: &MountPaths, probation
             shell_word(&place.mountpoint)
         );
         log::error!("{told}");
-        store.base.errors.note_error(told);
+        store.errors.note_error(told);
     })
 }

@@ -90,7 +90,7 @@ pub(super) fn serve(
         limits.tenants.apply(served.removals().store(), start.previous_store_outline().is_empty())?;
         limits.sizes = stand_in::STAND_IN_STORE_SIZE_SETTINGS;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
-    } else if start.previous_store_outline().is_of_another_store(&served.removals().store().base.root) {
+    } else if start.previous_store_outline().is_of_another_store(&served.removals().store().root) {
         limits.tenants.mark_store_as_replaced();
     }
     let daemon = Daemon {

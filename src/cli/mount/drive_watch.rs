@@ -125,14 +125,14 @@ pub(super) fn spawn_drive_recovery_watcher(
     let tell = move |cause: StandInCause| {
         parent.iter().for_each(|parent| parent.report_stand_in_cause(cause.name()))
     };
-    stand_in.base.disk.stand_in_cause().into_iter().for_each(&tell);
+    stand_in.disk.stand_in_cause().into_iter().for_each(&tell);
     let supervisor = supervised::open_supervisor_pidfd()?;
     let stand_in = Arc::downgrade(stand_in);
     let note = move |cause, why: &str| {
         let stand_in = stand_in.upgrade();
         stand_in
             .as_ref()
-            .and_then(|it| it.base.disk.missing_drive())
+            .and_then(|it| it.disk.missing_drive())
             .is_some_and(|drive| drive.note_cause(cause, why))
     };
     let report = move |cause: StandInCause, why: &str| {

@@ -48,7 +48,7 @@ impl SignalHandler {
     }
 
     fn serves_while_real_store_opens(&self) -> bool {
-        self.in_place.store.base.disk.path_of_store_being_opened().is_some()
+        self.in_place.store.disk.path_of_store_being_opened().is_some()
     }
 
     fn hand_over_connection(&self) {

@@ -62,7 +62,7 @@ impl StoreSummaryMemfd {
     }
 
     pub(super) fn update(&self, store: &Store, uses_disk: bool) {
-        let uses_disk = uses_disk && !store.base.disk.is_disk_failed();
+        let uses_disk = uses_disk && !store.disk.is_disk_failed();
         let last = Arc::clone(&self.last.lock());
         self.write(store.stand_in_state.build_directory_outline(&last, uses_disk));
         if uses_disk {

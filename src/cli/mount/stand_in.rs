@@ -57,7 +57,7 @@ impl StandIn {
         );
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
-        store.base.disk.mark_as_stand_in_for_drive(MissingDrive::new(
+        store.disk.mark_as_stand_in_for_drive(MissingDrive::new(
             drive.display().to_string(),
             cause,
             why.to_owned(),

@@ -250,7 +250,7 @@ impl<'a> DaemonStartup<'a> {
         self.wait_for_fuse_connection()?;
         let outline = self.previous_store_outline();
         stand_in::drop_absent_values(store, &outline)?;
-        if outline.is_of_another_store(&store.base.root) {
+        if outline.is_of_another_store(&store.root) {
             self.recreate_missing_dirs_on_use();
         }
         match self.takeover.as_ref().and_then(|_| stand_in::stand_in_dir_of_supervisor()) {

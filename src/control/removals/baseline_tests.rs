@@ -39,7 +39,7 @@ fn has_value(store: &Store) -> bool {
 }
 
 fn close(host: Arc<Removals>) {
-    let root = Arc::downgrade(&host.store.base.root);
+    let root = Arc::downgrade(&host.store.root);
     host.close().unwrap();
     drop(host);
     assert!(wait_until(|| root.strong_count() == 0));

@@ -32,11 +32,11 @@ impl AccessControl {
         caller: &BatchIoctlCaller,
         key: &[u8],
     ) -> Result<NodeId> {
-        let (dir, name) = self.tree.parent_and_name_of_key(&caller.tenant, &Key::new(key)?)?;
+        let (dir, name) = self.store.tree.parent_and_name_of_key(&caller.tenant, &Key::new(key)?)?;
         if caller.entered.get() != Some(dir) {
             self.check_directory_and_ancestors(caller.who, dir, SEARCH)?;
             caller.entered.set(Some(dir));
         }
-        self.records.child(dir, &name).ok_or_else(Error::no_key)
+        self.store.records.child(dir, &name).ok_or_else(Error::no_key)
     }
 }

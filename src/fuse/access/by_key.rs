@@ -87,7 +87,7 @@ impl AccessControl {
         who: Caller,
         name: &ParentInodeAndName,
     ) -> Result<ResolvedEntryName> {
-        Ok(match self.inodes.classify_number(name.parent) {
+        Ok(match self.shared.inodes.classify_number(name.parent) {
             NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => ResolvedEntryName {
                 at: self.resolve_by_key_name(who, v, &name.name, SEARCH | WRITE)?,
                 by_key: true,
@@ -101,8 +101,8 @@ impl AccessControl {
         &self,
         ParentInodeAndName { parent, name }: &ParentInodeAndName,
     ) -> Result<EntryName> {
-        let dir = self.inodes.node(*parent)?;
-        self.inodes.refuse_reserved_name(dir, name).map(|()| EntryName::new(dir, &**name))
+        let dir = self.shared.inodes.node(*parent)?;
+        self.shared.inodes.refuse_reserved_name(dir, name).map(|()| EntryName::new(dir, &**name))
     }
 
     /// The entry that a name below `by-key` stands for, if the caller has the permissions that it `wants` on its directory.
@@ -115,8 +115,8 @@ impl AccessControl {
     ) -> Result<EntryName> {
         let tenant = self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?;
         let key = Key::new(percent::decode_file_name(name).ok_or_else(no_such_key_error)?)?;
-        let (dir, name) = self.tree.parent_and_name_of_key(&tenant, &key)?;
-        if key.as_bytes().is_empty() && self.records.child(dir, &name).is_none() {
+        let (dir, name) = self.store.tree.parent_and_name_of_key(&tenant, &key)?;
+        if key.as_bytes().is_empty() && self.store.records.child(dir, &name).is_none() {
             // Only an import can create the empty key. Without that key, the name `%` is a mistake.
             return Err(no_such_key_error());
         }
@@ -126,20 +126,20 @@ impl AccessControl {
     /// Checks that the caller has the permissions `wants` on `dir`, and may search the directories above it, since the
     /// kernel has not walked through them. The kernel did check the tenant's directory, whose mode `by-key` has.
     pub(super) fn check_directory_and_ancestors(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
-        let mut at = self.tree.access_controlling_directory(dir);
+        let mut at = self.store.tree.access_controlling_directory(dir);
         let mut wants = wants;
-        if self.records.is_tenant_dir(at) {
+        if self.store.records.is_tenant_dir(at) {
             return Ok(());
         }
         let credentials = who.credentials();
-        while !self.records.is_tenant_dir(at) {
+        while !self.store.records.is_tenant_dir(at) {
             require_permissions(
                 &credentials,
                 wants,
                 &self.view.attr_of(at, who)?.attr,
                 self.access_acl(who, at)?,
             )?;
-            (at, wants) = (self.tree.parent(at)?, SEARCH);
+            (at, wants) = (self.store.tree.parent(at)?, SEARCH);
         }
         Ok(())
     }
@@ -151,10 +151,13 @@ impl AccessControl {
         to: &ResolvedEntryName,
     ) -> Result<()> {
         let has_path = |it: &ResolvedEntryName| {
-            it.by_key && self.tree.access_controlling_directory(it.at.dir) == it.at.dir
+            it.by_key && self.store.tree.access_controlling_directory(it.at.dir) == it.at.dir
         };
         let is_dir = |it: &ResolvedEntryName| {
-            self.records.child(it.at.dir, &it.at.name).is_some_and(|id| self.records.is_directory(id))
+            self.store
+                .records
+                .child(it.at.dir, &it.at.name)
+                .is_some_and(|id| self.store.records.is_directory(id))
         };
         if has_path(from) || has_path(to) {
             return Err(Error::new(
@@ -172,17 +175,18 @@ impl AccessControl {
     pub(crate) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
         let above = self.tenant_of_virtual_inode(v).and_then(|tenant| {
             let tenant = tenant.ok_or_else(no_such_key_error)?;
-            self.view.attr_of(self.tree.tenant_node(&tenant)?, Caller::new(0, 0, 0))
+            self.view.attr_of(self.store.tree.tenant_node(&tenant)?, Caller::new(0, 0, 0))
         });
         let (perm, uid, gid) = above.map_or((0, 0, 0), |AttrWithTtl { attr: a, .. }| (a.perm, a.uid, a.gid));
         let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
         // The `by-key` directory's mtime is always now, so the kernel never reuses a cached listing of it.
-        reply::attr_with_current_times(self.inodes.virtual_ino(v), FileType::Directory, attr)
+        reply::attr_with_current_times(self.shared.inodes.virtual_ino(v), FileType::Directory, attr)
     }
 
     /// The node of the internal directory that holds those keys of the tenant that no path can name.
     pub(crate) fn directory_of_keys_without_path(&self, v: VirtualIno) -> Result<NodeId> {
-        self.tree
+        self.store
+            .tree
             .directory_for_non_path_keys(&self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?)
     }
 }

@@ -31,6 +31,7 @@ impl AccessControl {
     /// The value of `user.fencefs.group_directories` for the tenant of a node.
     pub(crate) fn group_directories_xattr(&self, id: NodeId) -> Result<Vec<u8>> {
         Ok(self
+            .store
             .attributes
             .read_tenant_dir_xattr(id, GROUP_DIRECTORIES_XATTR)?
             .unwrap_or_else(|| GROUP_DIRECTORIES_OFF.into()))
@@ -45,7 +46,7 @@ impl AccessControl {
             ));
         }
         let kept = Some(value).filter(|value| *value != GROUP_DIRECTORIES_OFF);
-        self.attributes.set_tenant_dir_xattr(tenant_dir, GROUP_DIRECTORIES_XATTR, kept)
+        self.store.attributes.set_tenant_dir_xattr(tenant_dir, GROUP_DIRECTORIES_XATTR, kept)
     }
 
     /// The bits that a new directory gets so that its group can use it. `mode` includes the inherited set-group-id bit.
@@ -63,10 +64,10 @@ impl AccessControl {
     /// Before a chmod or chown unshares a directory, changes its tenant's `group_directories` xattr from `all` to `new`.
     pub(crate) fn downgrade_group_setting_for_setattr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let closes = set.mode.is_some_and(|mode| mode & GROUP_SHARED_MODE_BITS != GROUP_SHARED_MODE_BITS);
-        if (!closes && set.gid.is_none()) || id == ROOT || !self.records.is_directory(id) {
+        if (!closes && set.gid.is_none()) || id == ROOT || !self.store.records.is_directory(id) {
             return Ok(());
         }
-        let Some(dir) = self.tree.attr(id)? else { return Ok(()) };
+        let Some(dir) = self.store.tree.attr(id)? else { return Ok(()) };
         if (closes || set.gid != Some(dir.attr.gid))
             && self.group_directories_xattr(id)? == GROUP_DIRECTORIES_ALL
         {

@@ -86,9 +86,9 @@ impl AccessControl {
         dir: NodeId,
         ModeAndUmask { mode, umask }: ModeAndUmask,
     ) -> Result<NewNodePermissions> {
-        let dir = self.tree.access_controlling_directory(dir);
+        let dir = self.store.tree.access_controlling_directory(dir);
         let gone = || Error::new(Kind::NotFound, "no such directory any more");
-        let above = self.tree.attr(dir)?.ok_or_else(gone)?.attr;
+        let above = self.store.tree.attr(dir)?.ok_or_else(gone)?.attr;
         let inherited_bits = above.mode & libc::S_ISGID;
         let default = self.stored_acl(who, dir, STORED_DEFAULT_ACL_XATTR)?;
         // Programs ask for modes such as 0777 and 0755 by habit, so a mode that admits everybody opens no new tenant.
@@ -101,7 +101,7 @@ impl AccessControl {
     }
 
     fn stored_acl(&self, who: Caller, id: NodeId, name: &str) -> Result<Option<Acl>> {
-        let file = if self.disk.has_acls() { self.view.file_with_xattrs(who, id)? } else { None };
+        let file = if self.store.disk.has_acls() { self.view.file_with_xattrs(who, id)? } else { None };
         file.map_or(Ok(None), |file| read_acl(&file, name))
     }
 
@@ -159,18 +159,18 @@ impl AccessControl {
         wants: u32,
     ) -> Result<()> {
         let attr = self.view.value_attr(id, attr, true);
-        let acl = if self.disk.has_acls() { read_acl(value, STORED_ACCESS_ACL_XATTR)? } else { None };
+        let acl = if self.store.disk.has_acls() { read_acl(value, STORED_ACCESS_ACL_XATTR)? } else { None };
         require_permissions(who, wants, &attr, acl)
     }
 
     pub(crate) fn make_dir(&self, new: &NewNodePermissions, tid: u32, at: &EntryName) -> Result<NodeId> {
         let mode = new.owner.mode | new.inherited_bits;
         let owner = Owner { mode: mode | self.extra_mode_bits_for_new_directory(at.dir, mode)?, ..new.owner };
-        let id = self.namespace.make_dir_for_client_thread(tid, at.dir, &at.name, owner)?;
+        let id = self.store.namespace.make_dir_for_client_thread(tid, at.dir, &at.name, owner)?;
         step!("mkdir.unnoted");
         if new.default.is_some() {
             let access = new.access.clone().map(|acl| acl.with_mode(owner.mode));
-            self.attributes.change_record_and_update_usage(id, |file| {
+            self.store.attributes.change_record_and_update_usage(id, |file| {
                 write_acl(file, STORED_ACCESS_ACL_XATTR, access.as_ref())?;
                 write_acl(file, STORED_DEFAULT_ACL_XATTR, new.default.as_ref())
             })?;

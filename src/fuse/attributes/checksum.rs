@@ -19,8 +19,8 @@ fn parse_checksum(value: &[u8]) -> Option<u64> {
 impl AttributeEditor {
     /// The checksum of the bytes that the inode's descriptors read, even if the key has another value by now.
     pub(super) fn checksum_text(&self, who: Caller, id: NodeId) -> Result<Option<String>> {
-        let file = match self.opens.open_inode_of(id) {
-            _ if self.tree.is_unpublished_value(id) => None,
+        let file = match self.shared.opens.open_inode_of(id) {
+            _ if self.store.tree.is_unpublished_value(id) => None,
             Some(open) => open.span.is_none().then(|| open.file.file_without_waiting().clone()),
             None => self.view.file_with_xattrs(who, id)?,
         };
@@ -32,7 +32,7 @@ impl AttributeEditor {
     pub(super) fn state_checksum(&self, id: NodeId, subject: RequestTargetFile, value: &[u8]) -> Result<()> {
         let checksum = parse_checksum(value)
             .ok_or_else(|| invalid("user.fencefs.checksum must be 16 hexadecimal digits"))?;
-        if self.reader.keeps_checksums() {
+        if self.store.reader.keeps_checksums() {
             return Ok(());
         }
         if let RequestTargetFile::Staged(writing) = subject {
@@ -42,7 +42,8 @@ impl AttributeEditor {
             return stated.unwrap_or_else(|| Err(Error::retryable_after_lost_race()));
         }
         let not_written = || Error::new(Kind::NotPermitted, "only a writer can set user.fencefs.checksum");
-        let open = self.opens.open_inode_of(id).filter(|open| open.has_writers()).ok_or_else(not_written)?;
-        self.editor.state_checksum(id, open.file.file_after_write_if_may_block()?, checksum)
+        let open =
+            self.shared.opens.open_inode_of(id).filter(|open| open.has_writers()).ok_or_else(not_written)?;
+        self.store.editor.state_checksum(id, open.file.file_after_write_if_may_block()?, checksum)
     }
 }

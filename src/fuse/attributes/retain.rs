@@ -19,8 +19,8 @@ impl AttributeEditor {
         let key = self.view.current_node_after_overwrites(who, id);
         let file = self.view.target_file_for_caller(who, key).into_staged_or_unlinked_file();
         file.map_or_else(
-            || Ok(self.lifetimes.retention_seconds_left(key)),
-            |file| self.lifetimes.retention_left_of_staged_or_unlinked(&file),
+            || Ok(self.store.lifetimes.retention_seconds_left(key)),
+            |file| self.store.lifetimes.retention_left_of_staged_or_unlinked(&file),
         )
     }
 
@@ -29,9 +29,9 @@ impl AttributeEditor {
         self.view
             .target_file_to_change(who, id)?
             .change_xattr(RETENTION_END_XATTR, |file| {
-                self.lifetimes.set_retention_of_staged_or_unlinked(file, seconds)
+                self.store.lifetimes.set_retention_of_staged_or_unlinked(file, seconds)
             })
-            .unwrap_or_else(|| self.attributes.set_retention(id, seconds))?;
+            .unwrap_or_else(|| self.store.attributes.set_retention(id, seconds))?;
         // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.
         let file = if self.view.writes_under_name_of(id).is_empty() {
             None
@@ -107,9 +107,11 @@ impl AttributeEditor {
                 return self.access.check_permission_with_attr(&caller.credentials, id, file, attr, WRITE);
             }
             // The client will also mark these keys as used. Caching its read permission saves a read of each record.
-            self.lifetimes.cache_read_permission(id, Some(&caller.credentials));
+            self.store.lifetimes.cache_read_permission(id, Some(&caller.credentials));
             Ok(())
         };
-        Ok(is_plain() && self.attributes.prolong_retention(id, seconds.into(), may_write)? && is_plain())
+        Ok(is_plain()
+            && self.store.attributes.prolong_retention(id, seconds.into(), may_write)?
+            && is_plain())
     }
 }

@@ -62,7 +62,7 @@ impl AttributeEditor {
         if set.uid == Some(*os::lending::ONLY_IDMAPPED_UID) {
             return reply.error(Errno::EINVAL);
         }
-        let id = match self.inodes.classify_number(ino) {
+        let id = match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => id,
             // A shell's `> control` truncates the control file first. The file is a stream, so that is ignored.
             NodeOrVirtualInode::Virtual(v) if size.is_some() && v.is_control() => {
@@ -95,7 +95,7 @@ impl AttributeEditor {
                 ENTRY_INVALIDATION_TIMEOUT,
                 key.and_then(|key| editor.view.current_or_last_name(key)),
                 move || {
-                    key.inspect(|key| later.cache.invalidate_attributes(*key));
+                    key.inspect(|key| later.shared.cache.invalidate_attributes(*key));
                     reply.attr(&ttl, &attr);
                 },
             );
@@ -103,15 +103,16 @@ impl AttributeEditor {
         // A truncation is slow if it must read the value, to verify it first or to compute the new checksum. It is also
         // slow for a staged value, which may be in the middle of its publication.
         let reads = || {
-            self.reader.keeps_checksums()
-                || self.reader.needs_verification_before_use(id)
-                || self.capacity.must_reserve_before_growth(id)
-                || self.reader.is_slow_to_delete(id)
+            self.store.reader.keeps_checksums()
+                || self.store.reader.needs_verification_before_use(id)
+                || self.store.capacity.must_reserve_before_growth(id)
+                || self.store.reader.is_slow_to_delete(id)
         };
         let cuts = size.is_some()
             && (reads() || (fh.is_none() && self.view.staged_write_seen_by_caller(who, id).is_some()));
-        let is_slow =
-            cuts || self.records.is_in_legacy_directory(id) || self.reader.is_change_likely_to_block(id);
+        let is_slow = cuts
+            || self.store.records.is_in_legacy_directory(id)
+            || self.store.reader.is_change_likely_to_block(id);
         // Wait for pending last closes in the directory, since the last close of an overwrite would change its times again.
         let after = if set.mtime == SetTime::Keep {
             Vec::new()
@@ -132,11 +133,11 @@ impl AttributeEditor {
     /// The key's current node, if the kernel's cached entry may lead to an inode that lacks this attribute change. That is
     /// so if `id` was overwritten, or if a new value's permissions change before its close invalidates the entry.
     fn key_with_stale_kernel_entry(&self, id: NodeId, set: &SetAttr) -> Option<NodeId> {
-        self.tree.value_that_overwrote(id).or_else(|| {
-            let writing = self.opens.open_inode_of(id)?.writing.clone()?;
+        self.store.tree.value_that_overwrote(id).or_else(|| {
+            let writing = self.shared.opens.open_inode_of(id)?.writing.clone()?;
             let has_replaced = writing.integrity.is_published() && !writing.is_for_new_key();
             let sets_permissions = set.mode.or(set.uid).or(set.gid).is_some();
-            (sets_permissions && has_replaced && self.tree.is_visible_or_staged_in_directory(id))
+            (sets_permissions && has_replaced && self.store.tree.is_visible_or_staged_in_directory(id))
                 .then_some(id)
         })
     }
@@ -161,7 +162,7 @@ impl AttributeEditor {
 
     fn resize(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         let resize = |writing: &PendingWrite| {
-            let resized = self.capacity.truncate_and_adjust_space_grant(
+            let resized = self.store.capacity.truncate_and_adjust_space_grant(
                 writing.node,
                 writing.file.file_after_write_blocking(),
                 size,
@@ -169,30 +170,30 @@ impl AttributeEditor {
             );
             resized.inspect_err(|e| writing.integrity.note_growth_refused(e))
         };
-        if let Some(handle) = fh.and_then(|fh| self.opens.handle(fh.0)) {
+        if let Some(handle) = fh.and_then(|fh| self.shared.opens.handle(fh.0)) {
             handle.check_not_cancelled_by_removal()?;
             handle.refuse_growth_for_map(size)?;
             let file = handle.file_to_change()?;
-            let in_place = || self.editor.truncate_in_place(id, file, size);
+            let in_place = || self.store.editor.truncate_in_place(id, file, size);
             return handle.writing.as_deref().map_or_else(in_place, resize);
         }
-        self.opens.open_inode_of(id).inspect(|open| open.note_in_place_edit());
+        self.shared.opens.open_inode_of(id).inspect(|open| open.note_in_place_edit());
         match self.view.target_file_to_change(who, id)? {
             // The resize must not overlap a publication, which records the length: no later close would correct it.
             RequestTargetFile::Staged(writing) => writing
                 .change_unless_published(|_| resize(&writing))
-                .unwrap_or_else(|| self.editor.truncate(writing.node, size)),
+                .unwrap_or_else(|| self.store.editor.truncate(writing.node, size)),
             RequestTargetFile::Unlinked(file) => {
-                self.editor.flag_unlinked_value_as_edited(&file)?;
+                self.store.editor.flag_unlinked_value_as_edited(&file)?;
                 os::truncate(&os::reopen_to_write(&file)?, size)
             }
             RequestTargetFile::Key => {
-                if let Some(open) = self.opens.open_inode_of(id).filter(|open| open.span.is_none())
-                    && let Some(record) = self.attributes.open_record_for_attributes(id)?
+                if let Some(open) = self.shared.opens.open_inode_of(id).filter(|open| open.span.is_none())
+                    && let Some(record) = self.store.attributes.open_record_for_attributes(id)?
                 {
                     open.require_same_record_file(&record)?;
                 }
-                self.editor.truncate(id, size)
+                self.store.editor.truncate(id, size)
             }
         }
     }
@@ -223,14 +224,16 @@ impl AttributeEditor {
         }
         match subject.into_staged_or_unlinked_file() {
             Some(file) => attributes::apply(&*file, &set)?,
-            None if only_times => self.attributes.set_attr(id, &set)?,
-            None => self.attributes.set_permissions_for_client(id, &set)?,
+            None if only_times => self.store.attributes.set_attr(id, &set)?,
+            None => self.store.attributes.set_permissions_for_client(id, &set)?,
         }
         if only_times && set.atime != SetTime::Keep {
             // Clients touch a key to keep it from eviction. A truncation sets only the modification time.
-            self.hits.record_use_without_hit(id, self.opens.processes.opener_for_eviction_order(who));
+            self.store
+                .hits
+                .record_use_without_hit(id, self.shared.opens.processes.opener_for_eviction_order(who));
         }
-        if let Some(mode) = set.mode.filter(|_| self.disk.has_acls()) {
+        if let Some(mode) = set.mode.filter(|_| self.store.disk.has_acls()) {
             self.update_acl_to_match_mode(who, id, mode)?;
         }
         if only_times {
@@ -254,10 +257,12 @@ impl AttributeEditor {
         let key = self.view.current_node_after_overwrites(who, id);
         match self.view.target_file_for_caller(who, key).into_staged_or_unlinked_file() {
             Some(file) => change(&file),
-            None if self.is_root_or_tenant_dir(key) || self.records.is_directory_without_record(key) => {
+            None if self.is_root_or_tenant_dir(key)
+                || self.store.records.is_directory_without_record(key) =>
+            {
                 Ok(())
             }
-            None => match self.attributes.change_record_and_update_usage(key, change) {
+            None => match self.store.attributes.change_record_and_update_usage(key, change) {
                 Err(_) if self.view.current_node_after_overwrites(who, id) != key => {
                     Err(Error::retryable_after_lost_race())
                 }

@@ -22,7 +22,7 @@ impl AttributeEditor {
         let at = self.view.current_node_after_overwrites(who, id);
         let done = change(at);
         // A concurrent overwrite may have copied the attributes before this change. Wait until it is published.
-        self.attributes.wait_for_publication(at);
+        self.store.attributes.wait_for_publication(at);
         // If the key has a new value by now, the change may have reached only the old one, and must be repeated.
         if self.view.current_node_after_overwrites(who, id) != at
             && done.as_ref().err().is_none_or(|e| self.view.is_lost_key_error(at, e))
@@ -42,7 +42,9 @@ impl AttributeEditor {
     /// Sets or removes an extended attribute of a staged file.
     fn set_or_remove_staged_xattr(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
         match value {
-            Some(value) => self.attributes.write_xattr_without_accounting(to, (name, value), XattrMode::Set),
+            Some(value) => {
+                self.store.attributes.write_xattr_without_accounting(to, (name, value), XattrMode::Set)
+            }
             None => os::xattr_remove(to, name).map(drop),
         }
     }
@@ -68,7 +70,7 @@ impl AttributeEditor {
     /// Copies the owner, mode and ACL that the caller has just changed to all values being written under the node's name.
     pub(super) fn copy_permissions_to_same_named_files(&self, who: Caller, id: NodeId) -> Result<()> {
         // The store does not notice a change of the ACL, so clear its cached read permission here.
-        self.lifetimes.cache_read_permission(id, None);
+        self.store.lifetimes.cache_read_permission(id, None);
         let own = self.view.staged_write_seen_by_caller(who, id);
         let written = self.view.writes_under_name_of(own.as_ref().map_or(id, |own| own.node));
         let Some(from) = (own.is_some() || !written.is_empty())
@@ -79,7 +81,7 @@ impl AttributeEditor {
             return Ok(());
         };
         let set = SetAttr::guard_of(&os::stat(&*from)?);
-        let has_acls = self.disk.has_acls();
+        let has_acls = self.store.disk.has_acls();
         let acl = if has_acls {
             os::xattr_get(&*from, STORED_ACCESS_ACL_XATTR, MAX_XATTR_VALUE_BYTES)?
         } else {
@@ -95,9 +97,9 @@ impl AttributeEditor {
         let Some(at) = own.map(|own| own.target_name()) else { return Ok(()) };
         // A value that replaces the key meanwhile may have inherited the old permissions.
         let mut changed = None;
-        while let Some(key) = self.records.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
+        while let Some(key) = self.store.records.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
             self.set_permissions(key, &set, acl.as_deref())?;
-            self.attributes.wait_for_publication(key);
+            self.store.attributes.wait_for_publication(key);
             changed = Some(key);
         }
         Ok(())
@@ -105,16 +107,20 @@ impl AttributeEditor {
 
     /// Sets the owner, mode and ACL of a published value, unless that value is no longer linked under its key.
     fn set_permissions(&self, key: NodeId, set: &SetAttr, acl: Option<&[u8]>) -> Result<()> {
-        let shared = self.attributes.set_attr(key, set).and_then(|()| match acl {
-            Some(acl) => {
-                self.attributes.lock_record_and_set_xattr(key, (STORED_ACCESS_ACL_XATTR, acl), XattrMode::Set)
+        let shared = self.store.attributes.set_attr(key, set).and_then(|()| match acl {
+            Some(acl) => self.store.attributes.lock_record_and_set_xattr(
+                key,
+                (STORED_ACCESS_ACL_XATTR, acl),
+                XattrMode::Set,
+            ),
+            None if self.store.disk.has_acls() => {
+                self.store.attributes.change_record_and_update_usage(key, |file| {
+                    os::xattr_remove(file, STORED_ACCESS_ACL_XATTR).map(drop)
+                })
             }
-            None if self.disk.has_acls() => self.attributes.change_record_and_update_usage(key, |file| {
-                os::xattr_remove(file, STORED_ACCESS_ACL_XATTR).map(drop)
-            }),
             None => Ok(()),
         });
-        self.cache.invalidate_attributes(key);
+        self.shared.cache.invalidate_attributes(key);
         shared.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
     }
 }

@@ -111,7 +111,7 @@ impl AttributeEditor {
             Ok(v) => reply.data(&v),
             Err(e) => reply.error(errno(&e)),
         };
-        let NodeOrVirtualInode::Node(id) = self.inodes.classify_number(ino) else {
+        let NodeOrVirtualInode::Node(id) = self.shared.inodes.classify_number(ino) else {
             return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(no_such_attribute_error));
         };
         let name = name.map(Box::<[u8]>::from);
@@ -138,7 +138,7 @@ impl AttributeEditor {
         reply: ReplyEmpty,
         change: impl Fn(&Self, NodeId) -> Result<()> + Send + 'static,
     ) {
-        let id = match self.inodes.node(ino) {
+        let id = match self.shared.inodes.node(ino) {
             Ok(id) => id,
             Err(e) => return reply.answer(Err(e)),
         };
@@ -152,7 +152,7 @@ impl AttributeEditor {
             self,
             who,
             id,
-            SchedulingPlan::for_change(self.reader.is_change_likely_to_block(id)),
+            SchedulingPlan::for_change(self.store.reader.is_change_likely_to_block(id)),
             reply,
             run,
             answer,
@@ -161,7 +161,7 @@ impl AttributeEditor {
 
     /// Whether a node is the root or a tenant's directory, which have no record.
     pub(super) fn is_root_or_tenant_dir(&self, id: NodeId) -> bool {
-        id == ROOT || self.records.is_tenant_dir(id)
+        id == ROOT || self.store.records.is_tenant_dir(id)
     }
 
     fn xattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<Vec<u8>> {
@@ -170,39 +170,42 @@ impl AttributeEditor {
         let kept =
             |name| os::xattr_get(&*file()?, name, MAX_XATTR_VALUE_BYTES)?.ok_or_else(no_such_attribute_error);
         let text = match name {
-            ACL_ACCESS if self.disk.has_acls() => return kept(STORED_ACCESS_ACL_XATTR),
-            ACL_DEFAULT if self.disk.has_acls() => return kept(STORED_DEFAULT_ACL_XATTR),
+            ACL_ACCESS if self.store.disk.has_acls() => return kept(STORED_ACCESS_ACL_XATTR),
+            ACL_DEFAULT if self.store.disk.has_acls() => return kept(STORED_DEFAULT_ACL_XATTR),
             _ if name.starts_with("user.") && !is_reserved_name(name) => return kept(name),
-            KEEP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
-                u8::from(self.attributes.removals_keep_directories(id)?).to_string()
+            KEEP_DIRECTORIES_XATTR if self.store.records.is_tenant_dir(id) => {
+                u8::from(self.store.attributes.removals_keep_directories(id)?).to_string()
             }
-            GROUP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
+            GROUP_DIRECTORIES_XATTR if self.store.records.is_tenant_dir(id) => {
                 return self.access.group_directories_xattr(id);
             }
-            WRITES_XATTR if self.records.is_tenant_dir(id) => {
-                if self.tree.is_plain(id) { Writes::Plain } else { Writes::Atomic }.as_str().to_owned()
+            WRITES_XATTR if self.store.records.is_tenant_dir(id) => {
+                if self.store.tree.is_plain(id) { Writes::Plain } else { Writes::Atomic }.as_str().to_owned()
             }
             _ if self.is_root_or_tenant_dir(id) => return Err(no_such_attribute_error()),
-            TTL_XATTR if !self.records.is_directory(id) => {
+            TTL_XATTR if !self.store.records.is_directory(id) => {
                 ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute_error)?.to_string()
             }
             CHECKSUM_XATTR => self.checksum_text(who, id)?.ok_or_else(no_such_attribute_error)?,
             CLIENT_PIN_XATTR => self
+                .store
                 .tree
                 .tenant_key_and_record_location(id)
-                .map(|_| u8::from(self.records.is_pinned(id)))?
+                .map(|_| u8::from(self.store.records.is_pinned(id)))?
                 .to_string(),
             RETAIN_XATTR => {
                 self.retention_seconds_left(who, id)?.ok_or_else(no_such_attribute_error)?.to_string()
             }
-            "user.fencefs.digest" => self.tree.tenant_key_and_record_location(id)?.digest.to_string(),
-            "user.fencefs.tenant" => self.tree.tenant_key_and_record_location(id)?.tenant.to_string(),
+            "user.fencefs.digest" => self.store.tree.tenant_key_and_record_location(id)?.digest.to_string(),
+            "user.fencefs.tenant" => self.store.tree.tenant_key_and_record_location(id)?.tenant.to_string(),
             "user.fencefs.epoch" => self
+                .store
                 .tree
                 .tenant_key_and_record_location(id)
-                .map(|it| self.root.storage().epoch_shown_to_programs(&it.tenant, it.epoch))?
+                .map(|it| self.store.root.storage().epoch_shown_to_programs(&it.tenant, it.epoch))?
                 .to_string(),
             "user.fencefs.path" => self
+                .store
                 .tree
                 .tenant_key_and_record_location(id)
                 .map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?,
@@ -242,13 +245,13 @@ impl AttributeEditor {
         match name {
             ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, subject, name, &Acl::parse(value)?),
             KEEP_DIRECTORIES_XATTR => {
-                self.attributes.set_removals_keep_directories(id, parse_boolean_xattr(name, value)?)
+                self.store.attributes.set_removals_keep_directories(id, parse_boolean_xattr(name, value)?)
             }
-            GROUP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
+            GROUP_DIRECTORIES_XATTR if self.store.records.is_tenant_dir(id) => {
                 self.access.set_group_directories_xattr(id, value)
             }
-            WRITES_XATTR if self.records.is_tenant_dir(id) => {
-                self.attributes.set_writes(id, String::from_utf8_lossy(value).parse()?)
+            WRITES_XATTR if self.store.records.is_tenant_dir(id) => {
+                self.store.attributes.set_writes(id, String::from_utf8_lossy(value).parse()?)
             }
             "user.fencefs.epoch" => self.set_epoch_required_at_close(id, subject, value),
             CHECKSUM_XATTR => self.state_checksum(id, subject, value),
@@ -257,14 +260,14 @@ impl AttributeEditor {
                 // Remove the staged values' own pins first. Otherwise their publication would undo this change.
                 self.copy_xattr_to_staged_values(who, id, CLIENT_PIN_XATTR, None)?;
                 let RequestTargetFile::Staged(writing) = subject else {
-                    return self.attributes.set_pinned(id, pinned);
+                    return self.store.attributes.set_pinned(id, pinned);
                 };
                 writing.integrity.note_xattr_changed_by_writer(CLIENT_PIN_XATTR, true);
                 if !pinned {
                     self.set_retention(who, id, 0)?;
                 }
                 let staged = writing.change_unless_published(|staged| staged.pinned = pinned);
-                staged.map_or_else(|| self.attributes.set_pinned(writing.node, pinned), Ok)
+                staged.map_or_else(|| self.store.attributes.set_pinned(writing.node, pinned), Ok)
             }
             RETAIN_XATTR => self.set_retention(who, id, parse_seconds(name, value)?),
             TTL_XATTR => self.set_ttl(who, id, subject, parse_seconds(name, value)?).map(drop),
@@ -309,8 +312,8 @@ impl AttributeEditor {
         if self.is_root_or_tenant_dir(id) {
             return Ok(None);
         }
-        self.mover.copy_mooncake_value_into_store(id)?;
-        let tenant_epoch = self.records.tenant_epoch_of(id)?;
+        self.store.mover.copy_mooncake_value_into_store(id)?;
+        let tenant_epoch = self.store.records.tenant_epoch_of(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         change().map(Some)
     }
@@ -325,12 +328,12 @@ impl AttributeEditor {
     ) -> Result<()> {
         let write = |file: &_| {
             // Keep room for the record's own metadata. The attribute's space is counted when the file is published.
-            self.writer.reserve_xattr_space_for_metadata(id, file)?;
-            self.attributes.write_xattr_without_accounting(file, (name, value), mode)
+            self.store.writer.reserve_xattr_space_for_metadata(id, file)?;
+            self.store.attributes.write_xattr_without_accounting(file, (name, value), mode)
         };
         subject.change_xattr(name, write).unwrap_or_else(|| {
             let written = self.change_record_blocking_removals(id, || {
-                self.attributes.lock_record_and_set_xattr(id, (name, value), mode)
+                self.store.attributes.lock_record_and_set_xattr(id, (name, value), mode)
             })?;
             let why = "the root and tenant directories cannot have user attributes";
             written.ok_or_else(|| Error::new(Kind::Unsupported, why))
@@ -340,7 +343,7 @@ impl AttributeEditor {
     /// Removes an attribute, and returns whether it existed.
     fn remove_stored_xattr(&self, id: NodeId, subject: RequestTargetFile, name: &str) -> Result<bool> {
         let of_record =
-            || self.attributes.change_record_and_update_usage(id, |file| os::xattr_remove(file, name));
+            || self.store.attributes.change_record_and_update_usage(id, |file| os::xattr_remove(file, name));
         match subject.change_xattr(name, |file| os::xattr_remove(file, name)) {
             Some(removed) => removed,
             None => Ok(self.change_record_blocking_removals(id, of_record)? == Some(true)),
@@ -356,10 +359,10 @@ impl AttributeEditor {
         acl: &Acl,
     ) -> Result<()> {
         if !self.is_root_or_tenant_dir(id) {
-            self.disk.mark_store_as_having_acls();
-            if self.records.is_directory(id) && !acl.is_trivial() {
+            self.store.disk.mark_store_as_having_acls();
+            if self.store.records.is_directory(id) && !acl.is_trivial() {
                 // An ACL can exclude anybody but the owner.
-                self.records.note_denied_bits(id, 0o077)?;
+                self.store.records.note_denied_bits(id, 0o077)?;
             }
         }
         match name {
@@ -388,9 +391,10 @@ impl AttributeEditor {
     /// Sets a key's own time to live, or with 0 goes back to its tenant's. Returns whether the key had its own before.
     fn set_ttl(&self, who: Caller, id: NodeId, subject: RequestTargetFile, seconds: u64) -> Result<bool> {
         let seconds = Some(seconds).filter(|seconds| *seconds > 0);
-        let had = subject
-            .change_xattr(TTL_XATTR, |file| self.lifetimes.set_ttl_of_staged_or_unlinked(file, seconds));
-        let had = had.unwrap_or_else(|| self.attributes.set_ttl(id, seconds))?;
+        let had = subject.change_xattr(TTL_XATTR, |file| {
+            self.store.lifetimes.set_ttl_of_staged_or_unlinked(file, seconds)
+        });
+        let had = had.unwrap_or_else(|| self.store.attributes.set_ttl(id, seconds))?;
         let text = seconds.map(|seconds| seconds.to_string());
         self.copy_xattr_to_staged_values(who, id, TTL_XATTR, text.as_deref().map(str::as_bytes)).map(|()| had)
     }
@@ -411,15 +415,16 @@ impl AttributeEditor {
             {
                 Ok(())
             }
-            RequestTargetFile::Staged(writing) => self.tree.require_epoch(&writing.tenant_epoch, epoch),
+            RequestTargetFile::Staged(writing) => self.store.tree.require_epoch(&writing.tenant_epoch, epoch),
             // An in-place edit is visible at once, so the epoch is checked now, before the first write.
             _ => {
                 let open = self
+                    .shared
                     .opens
                     .open_inode_of(id)
                     .filter(|open| open.has_writers())
                     .ok_or_else(read_only_attribute_error)?;
-                self.tree.require_epoch(&open.tenant_epoch, epoch)
+                self.store.tree.require_epoch(&open.tenant_epoch, epoch)
             }
         }
     }

@@ -1,5 +1,4 @@
-//! `FileCloser` decides what a close does with a written file. It owns no state, and may call the components
-//! `RequestScheduler` and `ValuePublisher`.
+//! `FileCloser` decides what a close does with a written file. It owns no state.
 //!
 //! The kernel sends FLUSH for each close(2), and RELEASE after the last one.
 
@@ -11,42 +10,26 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::unfinished::UnfinishedPutState;
-use crate::fuse::kernel_cache::{KernelCache, StaleEntry};
+use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::open_files::table::{Handle, NO_FLUSH_BIT, OpenFileTable};
+use crate::fuse::open_files::table::{Handle, NO_FLUSH_BIT};
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::{Scheduled, SchedulingPlan};
+use crate::fuse::shared::Shared;
 use crate::fuse::writes::state::{FlushFacts, SizeAndMtimeSample, WriteAction, WriteEvent, WriteState};
 use crate::os::{self, Attr};
 use crate::store::NodeId;
-use crate::store::attributes::AttributeWriter;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
-use crate::store::editing::ValueEditor;
-use crate::store::quotas::Quotas;
-use crate::store::reading::ValueReader;
-use crate::store::records::Records;
-use crate::store::writing::ValueWriter;
-use crate::workers::Workers;
+use crate::store::Store;
 use crate::workers::pool::PoolJobKind;
 
 /// Serves FLUSH and RELEASE for the files of values.
 pub(super) struct FileCloser {
     scheduler: Arc<RequestScheduler>,
     publisher: Arc<ValuePublisher>,
-    opens: Arc<OpenFileTable>,
-    workers: Arc<Workers>,
-    cache: Arc<KernelCache>,
-    writer: Arc<ValueWriter>,
-    editor: Arc<ValueEditor>,
-    attributes: Arc<AttributeWriter>,
-    reader: Arc<ValueReader>,
-    quotas: Arc<Quotas>,
-    records: Arc<Records>,
-    disk: Arc<Disk>,
-    horizon: Arc<LastSyncTracker>,
+    shared: Arc<Shared>,
+    store: Arc<Store>,
 }
 
 /// What the work of a FLUSH leaves to its answer.
@@ -64,29 +47,17 @@ impl Scheduled for FileCloser {
 }
 
 impl FileCloser {
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &crate::store::Store,
-        cache: &Arc<KernelCache>,
-        workers: &Arc<Workers>,
-        opens: &Arc<OpenFileTable>,
+        store: &Arc<Store>,
+        shared: &Arc<Shared>,
         publisher: &Arc<ValuePublisher>,
         scheduler: &Arc<RequestScheduler>,
     ) -> Arc<Self> {
         Arc::new(FileCloser {
             scheduler: Arc::clone(scheduler),
             publisher: Arc::clone(publisher),
-            opens: Arc::clone(opens),
-            workers: Arc::clone(workers),
-            cache: Arc::clone(cache),
-            writer: Arc::clone(&store.writer),
-            editor: Arc::clone(&store.editor),
-            attributes: Arc::clone(&store.attributes),
-            reader: Arc::clone(&store.reader),
-            quotas: Arc::clone(&store.quotas),
-            records: Arc::clone(&store.records),
-            disk: Arc::clone(&store.base.disk),
-            horizon: Arc::clone(&store.base.horizon),
+            shared: Arc::clone(shared),
+            store: Arc::clone(store),
         })
     }
 
@@ -95,7 +66,7 @@ impl FileCloser {
         if fh.0 & NO_FLUSH_BIT != 0 {
             return reply.ok();
         }
-        let handle = match self.opens.require_handle(fh) {
+        let handle = match self.shared.opens.require_handle(fh) {
             Ok(handle) => handle,
             // A file that was opened under an earlier daemon was never published, and its writer must learn that.
             Err(e) => return reply.answer(if e.kind() == Kind::Stale { Err(e) } else { Ok(()) }),
@@ -103,15 +74,14 @@ impl FileCloser {
         if let Err(e) = handle.check_not_cancelled_by_removal() {
             // Discard on the pool, since a publication that is about to fail as well may hold the value's lock.
             let closer = Arc::clone(self);
-            return self.workers.run_job_of_kind(PoolJobKind::Free, move || {
+            return self.shared.workers.run_job_of_kind(PoolJobKind::Free, move || {
                 handle.writing.iter().for_each(|writing| closer.publisher.discard(writing));
                 reply.error(errno(&e));
             });
         }
-        if let Some(Err(e)) = handle
-            .node_edited_in_place()
-            .map(|id| self.editor.enforce_limits_at_edit_close(id, handle.file.file_after_write_blocking()))
-        {
+        if let Some(Err(e)) = handle.node_edited_in_place().map(|id| {
+            self.store.editor.enforce_limits_at_edit_close(id, handle.file.file_after_write_blocking())
+        }) {
             log::info!("an edit in place failed at its close: {e}");
             self.publisher.note_temp_file_edited_in_place(
                 handle.open.node,
@@ -121,8 +91,8 @@ impl FileCloser {
         }
         let Some(writing) = handle.writing.clone() else {
             if handle.edits.is_some_and(|id| self.syncs_at_close(id)) || self.may_lose_overwrite(&handle) {
-                let attributes = Arc::clone(&self.attributes);
-                return self.workers.run(move || {
+                let attributes = Arc::clone(&self.store.attributes);
+                return self.shared.workers.run(move || {
                     reply.answer(attributes.sync_value(
                         handle.open.node,
                         handle.file.file_after_write_blocking(),
@@ -135,7 +105,7 @@ impl FileCloser {
         let value = Arc::clone(&writing);
         let attr = writing.attr();
         let after = self.scheduler.other_closing_writes_of_key(who, &writing);
-        let frees_room = writing.integrity.has_failed() && !self.disk.has_ample_free_space();
+        let frees_room = writing.integrity.has_failed() && !self.store.disk.has_ample_free_space();
         let is_slow = frees_room || self.may_close_slowly(&handle, Some(attr));
         let run = move |closer: &Arc<Self>, _: &_| {
             let refusal = closer.error_for_close_of_inherited_fd(who, &writing, &attr);
@@ -158,9 +128,9 @@ impl FileCloser {
                     false => reply.ok(),
                 };
                 let answer = move || {
-                    later.cache.reply_after_invalidations(&tenant_epoch, Vec::new(), Box::new(succeed))
+                    later.shared.cache.reply_after_invalidations(&tenant_epoch, Vec::new(), Box::new(succeed))
                 };
-                closer.cache.run_after_entry_invalidated(stale, answer);
+                closer.shared.cache.run_after_entry_invalidated(stale, answer);
             }
             Err(e) => {
                 log::info!("a value was not published: {e}");
@@ -186,7 +156,7 @@ impl FileCloser {
         writing: &PendingWrite,
         attr: &Attr,
     ) -> Option<Error> {
-        let process = self.opens.processes.verified_process(who);
+        let process = self.shared.opens.processes.verified_process(who);
         if writing
             .state(|w| w.is_opener(process) || w.is_closed_awaiting_rename() || !w.is_staged_under_name())
         {
@@ -196,11 +166,11 @@ impl FileCloser {
             return writing.integrity.require_no_data_lost().err();
         }
         let at = writing.target_name();
-        self.writer.error_if_value_cannot_fit(
+        self.store.writer.error_if_value_cannot_fit(
             &writing.tenant_epoch,
             writing.node,
             attr,
-            self.records.child(at.dir, &at.name),
+            self.store.records.child(at.dir, &at.name),
         )
     }
 
@@ -223,17 +193,21 @@ impl FileCloser {
         writing.integrity.require_no_data_lost()?;
         // Writes since the publication changed the value in place. The close must make them durable too.
         if self.syncs_at_close(writing.node) {
-            self.attributes.sync_value(writing.node, writing.file.file_after_write_blocking(), false)?;
+            self.store.attributes.sync_value(
+                writing.node,
+                writing.file.file_after_write_blocking(),
+                false,
+            )?;
         }
         // If an fsync published the value, it may not have waited for the kernel to forget the old entry.
         let stale = Some(writing.target_name())
-            .filter(|at| self.cache.is_entry_invalidation_queued(at.dir, &at.name));
+            .filter(|at| self.shared.cache.is_entry_invalidation_queued(at.dir, &at.name));
         Ok(FlushOutcome { stale, is_prepared: false })
     }
 
     fn gather_flush_facts(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> FlushFacts {
-        let process = self.opens.processes.verified_process(who);
-        let closer = self.opens.processes.closing_process_state(who);
+        let process = self.shared.opens.processes.verified_process(who);
+        let closer = self.shared.opens.processes.closing_process_state(who);
         if attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process)) {
             // An io_uring may still hold the file.
             writing.watch_opener_exit(process);
@@ -248,15 +222,15 @@ impl FileCloser {
     /// Whether a close must make the file's content survive a power loss.
     fn syncs_at_close(&self, id: NodeId) -> bool {
         self.publisher.has_fsync_durability()
-            || self.records.keeps_closed_values(id)
-            || self.records.is_pinned(id)
+            || self.store.records.keeps_closed_values(id)
+            || self.store.records.is_pinned(id)
     }
 
     /// Whether a failing drive could bring back content that this handle has written over.
     fn may_lose_overwrite(&self, handle: &Handle) -> bool {
         let Some(before) = handle.mtime_before_overwrite else { return false };
         let mtime = || handle.file.file_after_write_blocking().metadata()?.modified();
-        self.horizon.may_lose_changes_with_drive() && mtime().is_ok_and(|now| now != before)
+        self.store.horizon.may_lose_changes_with_drive() && mtime().is_ok_and(|now| now != before)
     }
 
     /// Whether a close may take long, so that it must run on the pool. `attr` is that of the handle's file, if known.
@@ -269,11 +243,11 @@ impl FileCloser {
             |bytes| bytes > limits::SUMMED_INLINE_BYTES && checksum.is_none_or(|c| c.sum(bytes).is_none());
         let publishes_slowly = |writing: &PendingWrite| {
             writing.state(|write| write.is_synced)
-                || writing.closed_at().is_none() && self.quotas.must_evict_for(attr().allocated_bytes())
-                || self.horizon.predicts_sync_before_publishing(writing.begun)
+                || writing.closed_at().is_none() && self.store.quotas.must_evict_for(attr().allocated_bytes())
+                || self.store.horizon.predicts_sync_before_publishing(writing.begun)
         };
         self.syncs_at_close(handle.open.node)
-            || self.reader.keeps_checksums() && is_read_back(attr().size_bytes)
+            || self.store.reader.keeps_checksums() && is_read_back(attr().size_bytes)
             || handle.writing.as_ref().is_some_and(|writing| writing.is_staged() && publishes_slowly(writing))
     }
 
@@ -282,7 +256,7 @@ impl FileCloser {
         stall!("close.last");
         let closer = Arc::clone(self);
         self.release_handle(fh.0, move |stale| {
-            closer.cache.run_after_entry_invalidated(stale, move || reply.ok())
+            closer.shared.cache.run_after_entry_invalidated(stale, move || reply.ok())
         });
     }
 
@@ -292,7 +266,7 @@ impl FileCloser {
         number: u64,
         done: impl FnOnce(StaleEntry) + Send + 'static,
     ) {
-        let Some(handle) = self.opens.take_handle(number) else { return done(None) };
+        let Some(handle) = self.shared.opens.take_handle(number) else { return done(None) };
         // Stat the file only if it is staged and does not await a rename. Only then does its content affect the close.
         let is_undecided = |write: &WriteState| write.is_staged() && !write.is_closed_awaiting_rename();
         let undecided = handle.writing.as_ref().filter(|writing| writing.state(is_undecided));
@@ -306,7 +280,7 @@ impl FileCloser {
         }
         if let Some(writing) = handle.writing.clone().filter(|_| action == WriteAction::PublishOpen) {
             let publisher = Arc::clone(&self.publisher);
-            return self.workers.run_job_of_kind(PoolJobKind::Change, move || {
+            return self.shared.workers.run_job_of_kind(PoolJobKind::Change, move || {
                 publisher.publish_logging_errors(&writing);
                 publisher.end_inode_open(&handle.open);
                 done(None)
@@ -335,16 +309,17 @@ impl FileCloser {
             });
         }
         // From here on the RELEASE cannot be retried, so it moves to a worker thread if it might block.
-        let is_slow = is_slow || action == WriteAction::Publish || !self.disk.has_ample_free_space();
+        let is_slow = is_slow || action == WriteAction::Publish || !self.store.disk.has_ample_free_space();
         let closer = Arc::clone(self);
         let finish = move || {
             closer
+                .shared
                 .workers
                 .disk_wait_history()
                 .of(|| done(closer.publisher.finish_write_at_release(&handle, action)))
         };
-        if is_slow || !self.workers.may_event_loop_modify_store() {
-            self.workers.run_job_of_kind(work, finish)
+        if is_slow || !self.shared.workers.may_event_loop_modify_store() {
+            self.shared.workers.run_job_of_kind(work, finish)
         } else {
             finish()
         }

@@ -1,6 +1,6 @@
 //! `DescriptorRevoker` stops the descriptors of a value that was discarded for its growth, if one of them can read it, and
-//! those of a removed file that is open for writing (`removed.rs`). It owns the aliases (see below), and the path of the daemon's own mount. It may call the components `NodeView` and
-//! `LookupCounter`.
+//! those of a removed file that is open for writing (`removed.rs`). It owns the aliases (see below), and the path of the
+//! daemon's own mount.
 //!
 //! With passthrough the kernel reads and writes without asking the daemon. Both ways to stop that need a system call on the
 //! inode, in the daemon's own mount. The call uses an *alias*: a random name in `.fencefs` that exists for that call.
@@ -25,22 +25,17 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UT
 
 use crate::channels::threads::{HELD_THREADS, WRITER_CUT_OFF_THREAD};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::reply::negative_entry_attr;
+use crate::fuse::shared::Shared;
 use crate::key::RESERVED;
 use crate::os;
 use crate::os::device::Number;
 use crate::store::NodeId;
+use crate::store::Store;
 use crate::store::open_writes::StagedState;
-use crate::store::removal::Removing;
-use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
-use crate::store::tree::KeyTree;
-use crate::store::write_watch::WriteWatch;
 use crate::sync::Mutex;
 use crate::workers::pool::Pool;
 
@@ -99,10 +94,10 @@ pub(super) fn register_revoker_with_store(
         connection,
     });
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
-    revoker.survivors.set_mount_descriptors(mount.clone());
+    revoker.store.survivors.set_mount_descriptors(mount.clone());
     let of_removals = Arc::clone(&mount);
-    let cleared = revoker.removing.set_revoke_writers_callback(Arc::new(move |tenants| {
-        of_removals.revoker.upgrade().inspect(|revoker| revoker.survivors.save_all_puts());
+    let cleared = revoker.store.removing.set_revoke_writers_callback(Arc::new(move |tenants| {
+        of_removals.revoker.upgrade().inspect(|revoker| revoker.store.survivors.save_all_puts());
         of_removals.revoke_writers(tenants)
     }));
     if !cleared.is_empty() {
@@ -113,7 +108,7 @@ pub(super) fn register_revoker_with_store(
             }
         });
     }
-    revoker.watch.set_disable_descriptors_callback(Arc::new(move |id, state, is_room_needed| {
+    revoker.store.watch.set_disable_descriptors_callback(Arc::new(move |id, state, is_room_needed| {
         let means = if is_room_needed {
             DescriptorDisablingMethod::Revoke
         } else {
@@ -143,18 +138,18 @@ impl WeakRevokerHandle {
 
 impl Descriptors for WeakRevokerHandle {
     fn open_files(&self) -> Vec<OpenFile> {
-        self.revoker.upgrade().map(|revoker| revoker.opens.passthrough_files()).unwrap_or_default()
+        self.revoker.upgrade().map(|revoker| revoker.shared.opens.passthrough_files()).unwrap_or_default()
     }
 
     fn holder(&self, id: NodeId) -> Option<FuseConnectionAndInode> {
         Some(FuseConnectionAndInode {
             connection: self.connection?,
-            inode: self.revoker.upgrade()?.inodes.number(id).0,
+            inode: self.revoker.upgrade()?.shared.inodes.number(id).0,
         })
     }
 
     fn changed_puts(&self, is_last: bool) -> Option<String> {
-        self.revoker.upgrade()?.inodes.changed_puts(self.connection, is_last)
+        self.revoker.upgrade()?.shared.inodes.changed_puts(self.connection, is_last)
     }
 
     fn revoke(&self, holders: Vec<FuseConnectionAndInode>, done: Box<dyn FnOnce(Result<()>) + Send>) {
@@ -187,38 +182,25 @@ pub(super) struct DescriptorRevoker {
     aliases: InodeAliasTable,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
-    opens: Arc<OpenFileTable>,
-    inodes: Arc<InodeNumberMap>,
-    watch: Arc<WriteWatch>,
-    survivors: Arc<InheritedOpenFileTracker>,
-    tree: Arc<KeyTree>,
-    cache: Arc<KernelCache>,
-    removing: Arc<Removing>,
+    shared: Arc<Shared>,
+    store: Arc<Store>,
 }
 
-tables!(DescriptorRevoker { aliases } except { view, lookups, opens, inodes, watch, survivors, tree, cache, removing });
+tables!(DescriptorRevoker { aliases } except { view, lookups, shared, store });
 
 impl DescriptorRevoker {
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &crate::store::Store,
-        inodes: &Arc<InodeNumberMap>,
-        opens: &Arc<OpenFileTable>,
+        store: &Arc<Store>,
+        shared: &Arc<Shared>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
-        cache: &Arc<KernelCache>,
     ) -> Arc<Self> {
         Arc::new(DescriptorRevoker {
             aliases: InodeAliasTable::default(),
             view: Arc::clone(view),
             lookups: Arc::clone(lookups),
-            opens: Arc::clone(opens),
-            inodes: Arc::clone(inodes),
-            watch: Arc::clone(&store.watch),
-            survivors: Arc::clone(&store.survivors),
-            tree: Arc::clone(&store.tree),
-            cache: Arc::clone(cache),
-            removing: Arc::clone(&store.removing),
+            shared: Arc::clone(shared),
+            store: Arc::clone(store),
         })
     }
 
@@ -230,7 +212,7 @@ impl DescriptorRevoker {
         means: DescriptorDisablingMethod,
         route: OwnMountPathAndDevice,
     ) -> bool {
-        let Some(open) = self.opens.open_inode_of(id) else { return true };
+        let Some(open) = self.shared.opens.open_inode_of(id) else { return true };
         let cut = &open.uses.cut;
         cut.cause.get_or_init(|| Arc::clone(state));
         // Without passthrough the daemon fails the reads itself.
@@ -325,11 +307,11 @@ impl DescriptorRevoker {
             }
         };
         let attr = || {
-            let open = self.opens.open_inode_of(id).ok_or_else(Error::no_key)?;
+            let open = self.shared.opens.open_inode_of(id).ok_or_else(Error::no_key)?;
             Ok(self.view.value_attr(
                 id,
                 os::stat(&**open.file.file_after_write_blocking())?,
-                self.tree.is_visible_or_staged_in_directory(id),
+                self.store.tree.is_visible_or_staged_in_directory(id),
             ))
         };
         Some(
@@ -342,8 +324,9 @@ impl DescriptorRevoker {
     /// The error for the next passthrough write of an inode, if that is to fail.
     pub(super) fn passthrough_write_error(&self, ino: INodeNo) -> Option<Error> {
         let open = self
+            .shared
             .opens
-            .open_inode_of(self.inodes.node_or_invalid_id(ino))
+            .open_inode_of(self.shared.inodes.node_or_invalid_id(ino))
             .filter(|open| open.backing.is_some())?;
         open.uses.cut.cause.get().map(|state| state.failure_error())
     }

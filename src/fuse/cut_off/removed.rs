@@ -23,7 +23,7 @@ const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 impl WeakRevokerHandle {
     pub(super) fn revoke_writers(&self, tenants: &[Tenant]) -> Result<()> {
         let Some(revoker) = self.revoker.upgrade() else { return Ok(()) };
-        for handle in revoker.opens.handles().into_values() {
+        for handle in revoker.shared.opens.handles().into_values() {
             if tenants.contains(&handle.open.tenant_epoch.tenant) && writes_readable_removed_file(&handle) {
                 self.run_in_time(move |revoker, route| revoker.revoke_handle(&handle, route))?;
             }
@@ -38,10 +38,10 @@ impl WeakRevokerHandle {
         let adopted_holder = |id| {
             Some(FuseConnectionAndInode {
                 connection: self.connection?,
-                inode: revoker.inodes.adopted_file_number(id)?,
+                inode: revoker.shared.inodes.adopted_file_number(id)?,
             })
         };
-        for (file, holders) in revoker.survivors.readable_written_files(tenants, adopted_holder) {
+        for (file, holders) in revoker.store.survivors.readable_written_files(tenants, adopted_holder) {
             // The descriptors of an earlier mount are out of reach.
             if holders.iter().all(|holder| Some(holder.connection) == self.connection) {
                 let inodes = holders.iter().map(|holder| INodeNo(holder.inode)).collect();
@@ -85,15 +85,16 @@ impl DescriptorRevoker {
         if !open.uses.cut.is_revoked.load(Ordering::SeqCst) {
             // Without passthrough, a memory map has pages of the kernel's inode, which no invalidation reaches later.
             if open.backing.is_none() {
-                self.cache
-                    .queue_awaited_invalidation(Invalidation::Inode { ino: self.inodes.number(open.node) });
-                if !self.cache.wait_for_request_blocking_invalidations(REVOCATION_TIMEOUT) {
+                self.shared.cache.queue_awaited_invalidation(Invalidation::Inode {
+                    ino: self.shared.inodes.number(open.node),
+                });
+                if !self.shared.cache.wait_for_request_blocking_invalidations(REVOCATION_TIMEOUT) {
                     return Err(too_slow());
                 }
             }
             let target = InodeAliasTarget::Node(open.node, DescriptorDisablingMethod::Revoke);
             let revoked = self.make_syscall_on_inode_alias(target, route);
-            if self.opens.open_inode_of(open.node).is_none() {
+            if self.shared.opens.open_inode_of(open.node).is_none() {
                 return Ok(());
             }
             revoked?;

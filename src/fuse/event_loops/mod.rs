@@ -13,12 +13,11 @@ use std::time::{Duration, Instant};
 use fuser::{Config, Filesystem, Session, SessionACL};
 
 use crate::error::{Error, Result};
-use crate::fuse::open_files::table::OpenFileTable;
-use crate::fuse::takeover::gate::HandOverGate;
+use crate::fuse::shared::Shared;
 use crate::os::device::Number;
 use crate::sync::spawn;
 use crate::workers::busy_poll::has_unread_request;
-use crate::workers::{Workers, proc_task};
+use crate::workers::proc_task;
 
 /// The time between two checks for a free loop. One request on a merely busy disk takes less than this.
 const FREE_LOOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,25 +47,14 @@ impl EventLoopCounts {
 pub(super) struct EventLoops {
     /// The descriptors that added event loops read from.
     added: parking_lot::Mutex<Vec<Number>>,
-    gate: Arc<HandOverGate>,
-    opens: Arc<OpenFileTable>,
-    workers: Arc<Workers>,
+    shared: Arc<Shared>,
 }
 
-tables!(EventLoops { added } except { gate, opens, workers });
+tables!(EventLoops { added } except { shared });
 
 impl EventLoops {
-    pub(super) fn new(
-        workers: &Arc<Workers>,
-        opens: &Arc<OpenFileTable>,
-        gate: &Arc<HandOverGate>,
-    ) -> Arc<Self> {
-        Arc::new(EventLoops {
-            added: Default::default(),
-            gate: Arc::clone(gate),
-            opens: Arc::clone(opens),
-            workers: Arc::clone(workers),
-        })
+    pub(super) fn new(shared: &Arc<Shared>) -> Arc<Self> {
+        Arc::new(EventLoops { added: Default::default(), shared: Arc::clone(shared) })
     }
 
     pub(super) fn added_loop_descriptors(&self) -> Vec<Number> {
@@ -81,24 +69,25 @@ pub(super) fn start_checking_for_free_loop<F: Filesystem>(
     device: Arc<OwnedFd>,
     acl: SessionACL,
 ) {
-    event_loops.workers.set_fuse_device(&device);
+    event_loops.shared.workers.set_fuse_device(&device);
     let weak = Arc::downgrade(event_loops);
     let mut served = 0;
     let mut was_busy = false;
-    event_loops.workers.timer().repeat(move || {
+    event_loops.shared.workers.timer().repeat(move || {
         let event_loops = weak.upgrade()?;
-        let before = std::mem::replace(&mut served, event_loops.workers.request_count());
+        let before = std::mem::replace(&mut served, event_loops.shared.workers.request_count());
         if served == before {
-            event_loops.opens.processes.close_statm_files();
+            event_loops.shared.opens.processes.close_statm_files();
         }
         crate::os::direct::free_unused_buffers(Instant::now());
         // Do not read /proc for an idle mount. During a hand-over, the loops stop on purpose.
         let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
-        let is_busy = !is_at_rest && !event_loops.gate.is_closed() && !is_any_event_loop_free(&event_loops);
+        let is_busy =
+            !is_at_rest && !event_loops.shared.gate.is_closed() && !is_any_event_loop_free(&event_loops);
         if is_busy && was_busy && served == before && event_loops.added.lock().len() < MAX_ADDED_LOOPS {
             log::warn!("every event loop waits for the disk: one more is started");
             // Send changes to the thread pool for a while, or the next change would block the new loop for another second.
-            event_loops.workers.disk_wait_history().note_wait();
+            event_loops.shared.workers.disk_wait_history().note_wait();
             if let Err(e) = add_loop(&event_loops, handlers()?, &device, acl) {
                 log::error!("no event loop is free, and none can be added: {e}");
             }
@@ -113,7 +102,8 @@ fn is_any_event_loop_free(event_loops: &EventLoops) -> bool {
     let loops = proc_task::event_loops();
     loops.is_empty()
         || loops.iter().any(|one| {
-            event_loops.workers.event_loop_standby().is_loop_asleep_as_surplus(one) || !one.is_blocked()
+            event_loops.shared.workers.event_loop_standby().is_loop_asleep_as_surplus(one)
+                || !one.is_blocked()
         })
 }
 

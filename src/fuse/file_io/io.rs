@@ -93,7 +93,7 @@ impl FileIo {
         if let Some(mut tracked) = tracked {
             // Copy the pages now: once an overwrite is published, others can write it unseen through its new inode.
             let copy = handle.is_overwriting_through_old_inode().then_some(data.as_slice());
-            self.opens.mapped.note_cache_filling_read(&mut tracked, offset, size as usize, copy);
+            self.shared.opens.mapped.note_cache_filling_read(&mut tracked, offset, size as usize, copy);
             let is_own =
                 |writing: &PendingWrite| writing.node == handle.written_node() && !handle.only_reads();
             for writing in self.view.staged_writes_through_inode(handle.open.node) {
@@ -123,7 +123,7 @@ impl FileIo {
         // Checked after the read, since a value that grows too much is marked as discarded before it is truncated.
         handle.require_no_lost_data()?;
         self.check_edit_fits_quota(handle)?;
-        self.counters.read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        self.store.counters.read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         Ok(data)
     }
 
@@ -137,24 +137,27 @@ impl FileIo {
         answer_early: impl FnOnce(),
     ) -> Result<u32> {
         let WriteRequest { who, fh, offset, .. } = request;
-        let handle = self.opens.require_handle(fh)?;
+        let handle = self.shared.opens.require_handle(fh)?;
         let file = handle.file_to_change()?;
         handle.check_not_cancelled_by_removal()?;
-        self.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, Instant::now());
+        self.shared.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, Instant::now());
         let at = if request.has_open_flag(libc::O_APPEND) { os::stat(&**file)?.size_bytes } else { offset };
         self.check_space_for_write(&handle, file, at, data.len() as u64)?;
         if may_evict && handle.node_edited_in_place().is_none() {
-            self.capacity.evict_before_write_if_disk_low(handle.open.tenant_epoch.number, data.len() as u64);
+            self.store
+                .capacity
+                .evict_before_write_if_disk_low(handle.open.tenant_epoch.number, data.len() as u64);
         }
         let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
         let pages = tracked.as_deref().copied().flatten();
-        let merged = self.opens.mapped.record_write_and_merge_bytes(pages, file, request.source, at, data);
+        let merged =
+            self.shared.opens.mapped.record_write_and_merge_bytes(pages, file, request.source, at, data);
         let merged = merged.map_err(|e| Error::os("cannot read a mapped page", e));
         let data = &*merged.inspect_err(|e| {
             handle.writing.iter().for_each(|writing| writing.integrity.mark_failed_with_cause(e))
         })?;
         if let Some(writing) = &handle.writing {
-            writing.apply_event(WriteEvent::Wrote(self.opens.processes.unverified_process(who)));
+            writing.apply_event(WriteEvent::Wrote(self.shared.opens.processes.unverified_process(who)));
             writing.hash_write(at, data);
         }
         let range = at..at.saturating_add(data.len() as u64);
@@ -168,7 +171,7 @@ impl FileIo {
             write(file, data, at).map_err(|e| Error::os("cannot write a value", e))
         };
         let written = match may_evict {
-            true => self.capacity.write_with_evict_and_retry(
+            true => self.store.capacity.write_with_evict_and_retry(
                 handle.open.tenant_epoch.number,
                 data.len() as u64,
                 write,
@@ -181,7 +184,7 @@ impl FileIo {
         }
         drop(tracked);
         written?;
-        self.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         drop(behind);
         if let Some(writing) =
             handle.writing.as_ref().filter(|w| handle.is_overwriting_through_old_inode() && !w.is_staged())
@@ -201,20 +204,21 @@ impl FileIo {
                     handle.writing.iter().for_each(|writing| writing.integrity.count_if_refused(e))
                 };
                 if handle.is_short_of_room {
-                    self.capacity.require_edit_within_quota(id, file, at..end).inspect_err(count)?;
+                    self.store.capacity.require_edit_within_quota(id, file, at..end).inspect_err(count)?;
                 }
-                self.capacity.grant_and_check_edit_growth(id, file, at..end).inspect_err(count)
+                self.store.capacity.grant_and_check_edit_growth(id, file, at..end).inspect_err(count)
             }
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;
                 handle.refuse_growth_for_map(at)?;
                 self.publisher.refuse_write_of_a_part(writing, at)?;
-                let room = match self.capacity.check_space_for_staged_write(writing.node, file, at, bytes) {
-                    Ok(Some(growth)) if writing.state(rules::is_close_maybe_unchecked) => {
-                        self.writer.require_room_to_publish(writing.node, growth)
-                    }
-                    checked => checked.map(drop),
-                };
+                let room =
+                    match self.store.capacity.check_space_for_staged_write(writing.node, file, at, bytes) {
+                        Ok(Some(growth)) if writing.state(rules::is_close_maybe_unchecked) => {
+                            self.store.writer.require_room_to_publish(writing.node, growth)
+                        }
+                        checked => checked.map(drop),
+                    };
                 room.inspect_err(|e| writing.integrity.mark_failed_with_cause(e))
             }
             (None, None) => Ok(()),
@@ -223,7 +227,7 @@ impl FileIo {
 
     /// Returns a handle, or fails: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its edit outgrew the quota.
     pub(super) fn usable_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
-        let handle = self.opens.require_handle(fh)?;
+        let handle = self.shared.opens.require_handle(fh)?;
         handle
             .check_not_cancelled_by_removal()
             .and_then(|()| self.check_edit_fits_quota(&handle))
@@ -232,7 +236,9 @@ impl FileIo {
 
     /// Fails if the handle edits a value in place that has outgrown the quota.
     fn check_edit_fits_quota(&self, handle: &Handle) -> Result<()> {
-        handle.node_edited_in_place().map_or(Ok(()), |id| self.capacity.require_edited_value_within_quota(id))
+        handle
+            .node_edited_in_place()
+            .map_or(Ok(()), |id| self.store.capacity.require_edited_value_within_quota(id))
     }
 
     /// Serves FALLOCATE. Space beyond the quota is refused at once. It may wait for another FALLOCATE or for evictions.
@@ -245,11 +251,11 @@ impl FileIo {
         let is_edited = handle.node_edited_in_place().is_some();
         match handle.writing.as_ref().filter(|_| !is_edited) {
             Some(writing) => {
-                self.writer.fallocate_staged_value(id, file, &writing.integrity, range).inspect(|()| {
+                self.store.writer.fallocate_staged_value(id, file, &writing.integrity, range).inspect(|()| {
                     _ = writing.apply_event(WriteEvent::Sized(range.offset.saturating_add(range.length)))
                 })
             }
-            None => self.writer.allocate(id, file, is_edited, range),
+            None => self.store.writer.allocate(id, file, is_edited, range),
         }
     }
 
@@ -261,7 +267,7 @@ impl FileIo {
             fuser::Whence::Data => os::Hole::Data,
         };
         let ReadSource { file, span } =
-            self.source_after_overlapping_write(&*self.opens.require_handle(fh)?, &WHOLE_FILE_RANGE)?;
+            self.source_after_overlapping_write(&*self.shared.opens.require_handle(fh)?, &WHOLE_FILE_RANGE)?;
         match span {
             None => os::seek_hole(&*file, what, offset),
             // A value that is a range of a larger file counts as having no holes.
@@ -277,8 +283,8 @@ impl FileIo {
         to: FileHandleOffset,
         length: u64,
     ) -> Result<u64> {
-        let source = self.opens.require_handle(from.fh)?;
-        let target = self.opens.require_handle(to.fh)?;
+        let source = self.shared.opens.require_handle(from.fh)?;
+        let target = self.shared.opens.require_handle(to.fh)?;
         let file = target.file_to_change()?;
         target.check_not_cancelled_by_removal()?;
         let content = self.source_after_overlapping_write(&source, &WHOLE_FILE_RANGE)?;
@@ -289,7 +295,7 @@ impl FileIo {
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let copy = || os::copy_between(&content.file, offset, file, to.offset, bytes as usize);
         let copied =
-            self.capacity.run_with_eviction_on_filesystem_quota(target.open.tenant_epoch.number, copy);
+            self.store.capacity.run_with_eviction_on_filesystem_quota(target.open.tenant_epoch.number, copy);
         // Only a disk error fails the value. After any other error, programs fall back to write(2).
         if let (Err(e), Some(writing)) = (&copied, &target.writing)
             && e.is_of_disk()

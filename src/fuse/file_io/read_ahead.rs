@@ -74,7 +74,7 @@ impl FileIo {
         let open = &handle.open;
         let is_edited =
             open.uses.edits.load(Ordering::SeqCst) > 0 && open.uses.was_edited.load(Ordering::SeqCst);
-        let is_written = || is_edited || open.is_being_created() || self.writes.is_open(open.node);
+        let is_written = || is_edited || open.is_being_created() || self.shared.writes.is_open(open.node);
         handle.writing.is_none() && open.backing.is_none() && !is_written()
     }
 
@@ -97,7 +97,7 @@ impl FileIo {
         is_load: bool,
     ) -> Option<ReadAheadRequest> {
         // A short request starts no reading ahead, but it may be for the end of a value that is being read ahead.
-        let has_parts = || self.opens.parts.has_any(stream);
+        let has_parts = || self.shared.opens.parts.has_any(stream);
         if !is_load && !has_parts() {
             return None;
         }
@@ -108,7 +108,7 @@ impl FileIo {
         }
         let allowed =
             if is_load { self.read_ahead_limits_of(reader.tenant) } else { TenantReadAheadLimits::default() };
-        let claim = self.opens.parts.find_or_add_for_request(reader, &range, allowed, Instant::now());
+        let claim = self.shared.opens.parts.find_or_add_for_request(reader, &range, allowed, Instant::now());
         if !claim.ahead.is_empty() {
             let unread = claim.needed.iter().filter(|part| part.data.get().is_none());
             for part in unread.chain(&claim.ahead) {
@@ -140,8 +140,8 @@ impl FileIo {
     }
 
     fn read_ahead_limits_of(&self, tenant: u32) -> TenantReadAheadLimits {
-        let has_neighbour = self.opens.activity.is_other_tenant_active(tenant, Instant::now());
-        TenantReadAheadLimits { depth: self.workers.tenant_concurrency().buffers, has_neighbour }
+        let has_neighbour = self.shared.opens.activity.is_other_tenant_active(tenant, Instant::now());
+        TenantReadAheadLimits { depth: self.shared.workers.tenant_concurrency().buffers, has_neighbour }
     }
 
     /// Notes an O_DIRECT read at offset 0. If the whole file is read, prefetches the files that its thread opened next.
@@ -153,8 +153,8 @@ impl FileIo {
         is_load: bool,
     ) {
         let member = handle.read_ahead_batch_member(number);
-        self.opens.unread.remove(member);
-        if self.opens.unread.next_opened_by_same_thread(member).is_none() {
+        self.shared.opens.unread.remove(member);
+        if self.shared.opens.unread.next_opened_by_same_thread(member).is_none() {
             return;
         }
         let reads_all = || {
@@ -166,18 +166,18 @@ impl FileIo {
         }
         let io = Arc::clone(self);
         // One job does this, so that the event loop does not wait while the pool starts a thread for each part.
-        self.workers.run_job_of_kind(PoolJobKind::Lookup, move || {
-            while let Some(next) = io.opens.unread.next_opened_by_same_thread(member)
+        self.shared.workers.run_job_of_kind(PoolJobKind::Lookup, move || {
+            while let Some(next) = io.shared.opens.unread.next_opened_by_same_thread(member)
                 && io.read_whole_file_ahead(next)
             {
-                io.opens.unread.remove(next);
+                io.shared.opens.unread.remove(next);
             }
         });
     }
 
     /// Reads a whole file ahead, if it is short and unwritten. Returns `false` if that would exceed its tenant's limit.
     fn read_whole_file_ahead(self: &Arc<Self>, member: ReadAheadBatchMember) -> bool {
-        let Some(handle) = self.opens.handle(member.handle) else { return true };
+        let Some(handle) = self.shared.opens.handle(member.handle) else { return true };
         let reader = self.sample_value_version(&handle, ReadStreamId::Direct(member.handle));
         // A longer value is skipped, since its own read-ahead keeps the drive busy.
         let Some(reader) = reader.filter(|reader| {
@@ -186,7 +186,8 @@ impl FileIo {
             return true;
         };
         let allowed = self.read_ahead_limits_of(reader.tenant);
-        let Some(parts) = self.opens.parts.add_parts_for_whole_value(reader, allowed, Instant::now()) else {
+        let Some(parts) = self.shared.opens.parts.add_parts_for_whole_value(reader, allowed, Instant::now())
+        else {
             return false;
         };
         for part in &parts {
@@ -199,7 +200,7 @@ impl FileIo {
         let io = Arc::clone(self);
         let handle = Arc::downgrade(handle);
         let part = Arc::downgrade(part);
-        self.workers.run_job_of_kind(PoolJobKind::Load, move || {
+        self.shared.workers.run_job_of_kind(PoolJobKind::Load, move || {
             if let Some((handle, part)) = handle.upgrade().zip(part.upgrade()) {
                 io.read_or_await_part(&handle, &part);
             }

@@ -40,6 +40,7 @@ impl FileIo {
     fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<StaleEntry> {
         let Some(writing) = handle.pending_write() else {
             return self
+                .store
                 .attributes
                 .sync_value(handle.open.node, handle.file.file_after_write_blocking(), data_only)
                 .map(|()| None);
@@ -64,7 +65,7 @@ impl FileIo {
         let stale = if publishes { self.publisher.publish(writing, true)? } else { None };
         // An overwrite is still staged here. Its later publication syncs it.
         if writing.integrity.is_published() {
-            self.attributes.sync_value(
+            self.store.attributes.sync_value(
                 writing.node,
                 handle.file.file_after_write_blocking(),
                 data_only && !publishes,

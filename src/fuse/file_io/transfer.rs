@@ -46,13 +46,13 @@ impl FileIo {
         flags: Option<i32>,
         reply: ReplyData,
     ) {
-        let handle = match self.opens.require_handle(from.fh) {
+        let handle = match self.shared.opens.require_handle(from.fh) {
             Ok(handle) => handle,
             Err(e) => return reply.error(errno(&e)),
         };
         let range = from.offset..from.offset.saturating_add(size.into());
         let now = Instant::now();
-        self.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, now);
+        self.shared.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, now);
         let (stream, pattern) = match flags {
             Some(flags) if flags & libc::O_DIRECT == 0 => {
                 return self.serve_buffered_read(handle, from.offset, size, false, reply);
@@ -62,7 +62,7 @@ impl FileIo {
                 handle.progress.note_and_classify_request(&range, ReadCachingMode::Direct, now),
             ),
             None => {
-                let is_wide = self.opens.has_wide_window.load(Ordering::Relaxed);
+                let is_wide = self.shared.opens.has_wide_window.load(Ordering::Relaxed);
                 let origin = if is_wide { ReadCachingMode::WideCache } else { ReadCachingMode::Cache };
                 (
                     ReadStreamId::Cache(handle.open.node),
@@ -116,21 +116,26 @@ impl FileIo {
         read: impl FnOnce(&Self, &Handle) + Send + 'static,
     ) {
         let io = Arc::clone(self);
-        self.workers.run_job_of_kind(work, move || read(&io, &handle));
+        self.shared.workers.run_job_of_kind(work, move || read(&io, &handle));
     }
 
     pub(crate) fn serve_write(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
         // Reserving space for a write may evict, and so may a write on a full disk or under a quota of the filesystem.
         let needs_grant = || {
-            self.opens
+            self.shared
+                .opens
                 .require_handle(request.fh)
-                .is_ok_and(|handle| self.capacity.must_reserve_before_growth(handle.written_node()))
+                .is_ok_and(|handle| self.store.capacity.must_reserve_before_growth(handle.written_node()))
         };
-        let needs_room = || self.capacity.might_filesystem_refuse_write(data.len() as u64);
+        let needs_room = || self.store.capacity.might_filesystem_refuse_write(data.len() as u64);
         // If an in-place edit grows a value beyond the quota, that value is evicted, which may sync the disk.
         let may_sync = || {
             self.publisher.has_fsync_durability()
-                && self.opens.require_handle(request.fh).is_ok_and(|it| it.node_edited_in_place().is_some())
+                && self
+                    .shared
+                    .opens
+                    .require_handle(request.fh)
+                    .is_ok_and(|it| it.node_edited_in_place().is_some())
         };
         let may_evict = || needs_grant() || needs_room() || may_sync();
         if !request.bypasses_page_cache(data.len())
@@ -140,13 +145,13 @@ impl FileIo {
             return self.write_and_answer(request, data, false, reply);
         }
         let bytes = WriteBuffer::memory_bytes_for_copy(request.offset, data.len());
-        let charge = self.workers.write_memory_budget().charge(bytes, WRITE_BUFFER_BUDGET_TIMEOUT);
+        let charge = self.shared.workers.write_memory_budget().charge(bytes, WRITE_BUFFER_BUDGET_TIMEOUT);
         if charge.is_none() && !may_evict() {
             return self.write_and_answer(request, data, false, reply);
         }
         let io = Arc::clone(self);
         match WriteBuffer::copy_of(data, request.offset) {
-            Ok(data) => self.workers.run(move || {
+            Ok(data) => self.shared.workers.run(move || {
                 io.write_and_answer(request, &data, true, reply);
                 drop(data);
                 drop(charge);
@@ -158,7 +163,7 @@ impl FileIo {
     }
 
     fn pending_write_of(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
-        self.opens.require_handle(fh).ok()?.writing.clone()
+        self.shared.opens.require_handle(fh).ok()?.writing.clone()
     }
 
     /// Fails the handle's staged value with `e`, because a write could not be made. Returns `e`.
@@ -192,7 +197,7 @@ impl FileIo {
                 });
             }
             // An O_TMPFILE file gets no FLUSH, which would free a failed value's space, so the space is freed here.
-            Err(e) if may_evict && !self.disk.has_ample_free_space() => {
+            Err(e) if may_evict && !self.store.disk.has_ample_free_space() => {
                 let writing = self.pending_write_of(request.fh);
                 if let Some(writing) = writing.filter(|writing| writing.integrity.has_failed()) {
                     writing.staged.lock().truncate_if_failed_for_space();

@@ -31,12 +31,12 @@ impl FileIo {
         if !is_full || !request.bypasses_page_cache(length) || request.has_open_flag(libc::O_DSYNC) {
             return None;
         }
-        let sees_all_uses = !self.opens.is_passthrough_enabled()
+        let sees_all_uses = !self.shared.opens.is_passthrough_enabled()
             && handle.open.backing.is_none()
             && !handle.is_overwriting_through_old_inode();
         // ENOSPC must be reported by the write that causes it, so no write is answered early when space may run out.
-        let has_room = self.disk.has_ample_free_space() && !self.capacity.has_filesystem_quota();
-        if !sees_all_uses || !has_room || self.workers.has_many_running_changes() {
+        let has_room = self.store.disk.has_ample_free_space() && !self.store.capacity.has_filesystem_quota();
+        if !sees_all_uses || !has_room || self.shared.workers.has_many_running_changes() {
             return None;
         }
         let writing = handle.writing.as_ref()?;

@@ -1,6 +1,5 @@
-//! `HandOver` lets go of a connection that another daemon is to take over, so that no request is lost between them.
-//! It blocks and allows new opens, and owns no other state.
-//! It may call the components `EventLoops`, `RecordLender` and `VirtualFiles`.
+//! `HandOver` lets go of a connection that another daemon is to take over, so that no request is lost between them. It
+//! blocks and allows new opens, and owns no other state.
 //!
 //! First the *gate* is closed (`takeover/gate.rs`): new opens are held until each file that only this daemon can serve is
 //! closed or overdue (`drain.rs`). Then the event loops' descriptor is replaced by a socket, from which each loop reads a
@@ -28,25 +27,18 @@ use crate::fuse::event_loops::EventLoops;
 use crate::fuse::hand_over::drain::{
     DrainDeadlines, NonTransferableOpenId, OpenBlockingPeriod, OpenerThreadByFile,
 };
-use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::inodes::incarnation::FAKE_INODE_THAT_PAUSES_EVENT_LOOP;
-use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::kernel_cache::unused::drop_unused_entries;
 use crate::fuse::loads::RecordLender;
-use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
-use crate::fuse::open_files::table::OpenFileTable;
-use crate::fuse::takeover::gate::{HandOverGate, HeldRequestKind};
-use crate::fuse::takeover::held::RequestsHeldForNextDaemon;
+use crate::fuse::shared::Shared;
+use crate::fuse::takeover::gate::HeldRequestKind;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::os::device::{Number, duplicate};
 use crate::os::kernel::{self, FuseKernelFeature};
 use crate::os::mounts::connection_number_of;
 use crate::os::notify;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
-use crate::store::recovery::Recovery;
+use crate::store::Store;
 use crate::sync::spawn;
-use crate::workers::Workers;
 
 /// How long a daemon serves at least before it hands its connection to the next one.
 const MIN_UPTIME_BEFORE_HAND_OVER: Duration = Duration::from_millis(500);
@@ -119,23 +111,23 @@ impl ConnectionReleasePlan {
         }
         let root = Arc::new(root);
         self.drop_unused_entries_of_large_cache(&hand_over, mountpoint, connection);
-        hand_over.recovery.save_state_ahead_of_stop();
-        let drain_wait = if hand_over.disk.path_of_store_being_opened().is_some() {
+        hand_over.store.recovery.save_state_ahead_of_stop();
+        let drain_wait = if hand_over.store.disk.path_of_store_being_opened().is_some() {
             INTERIM_DAEMON_DRAIN_TIMEOUT
         } else {
             OPEN_FILE_DRAIN_TIMEOUT
         };
-        hand_over.cache.set_closes_skip_invalidation_backlog(true);
+        hand_over.shared.cache.set_closes_skip_invalidation_backlog(true);
         let drained = self.drain_until_event_loops_park(
             &hand_over,
             &root,
             DrainDeadlines::begin(drain_wait, Instant::now()),
         );
-        hand_over.cache.set_closes_skip_invalidation_backlog(false);
+        hand_over.shared.cache.set_closes_skip_invalidation_backlog(false);
         drained?;
-        log_abandoned_files(&hand_over.opens.describe_handles_needing_daemon(), drain_wait);
-        hand_over.recovery.note_next_daemon_follows();
-        hand_over.inodes.end_journal(hand_over.opens.open_node_ids());
+        log_abandoned_files(&hand_over.shared.opens.describe_handles_needing_daemon(), drain_wait);
+        hand_over.store.recovery.note_next_daemon_follows();
+        hand_over.shared.inodes.end_journal(hand_over.shared.opens.open_node_ids());
         self.expire_cache_and_resend()
     }
 
@@ -147,17 +139,17 @@ impl ConnectionReleasePlan {
         mut drain: DrainDeadlines,
     ) -> Result<()> {
         loop {
-            hand_over.gate.close();
+            hand_over.shared.gate.close();
             let done = self.block_opens_and_try_to_park_loops(hand_over, root, &mut drain);
             if matches!(done, Ok(true)) {
                 return Ok(());
             }
             let left = hand_over.files_to_wait_for(&mut drain);
-            hand_over.gate.open();
+            hand_over.shared.gate.open();
             done?;
             hand_over.await_closes_without_blocking_opens(left, &mut drain);
             // Sync now, while opens are allowed. Otherwise calls would wait while the daemon's stop syncs these writes.
-            if let Err(e) = hand_over.horizon.sync_filesystem_and_save_time() {
+            if let Err(e) = hand_over.store.horizon.sync_filesystem_and_save_time() {
                 log::info!("cannot prepare the hand-over: {e}");
             }
         }
@@ -173,7 +165,7 @@ impl ConnectionReleasePlan {
         let period = drain.next_blocking_period(Instant::now());
         while hand_over.wait_for_files_with_opens_blocked(period, drain) {
             // The pool may still be opening files that were admitted before opens were blocked.
-            hand_over.workers.wait_for_main_pool_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+            hand_over.shared.workers.wait_for_main_pool_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
             if hand_over.files_to_wait_for(drain).is_empty()
                 && self.park_loops_and_forward_replies(hand_over, root, drain)?
             {
@@ -189,7 +181,7 @@ impl ConnectionReleasePlan {
     /// Drops the kernel's unused entries while this daemon still serves. Otherwise the first call in each tenant would
     /// wait for that after the hand-over, for seconds in a large cache.
     fn drop_unused_entries_of_large_cache(&self, hand_over: &HandOver, mountpoint: &Path, connection: u32) {
-        if hand_over.workers.request_count() < requests_implying_large_kernel_cache() {
+        if hand_over.shared.workers.request_count() < requests_implying_large_kernel_cache() {
             return;
         }
         if let Err(e) =
@@ -198,7 +190,7 @@ impl ConnectionReleasePlan {
             log::warn!("{e}; the first calls after the hand-over may be slow");
         }
         // The pool may still be handling the FORGETs of the dropped entries.
-        hand_over.workers.wait_for_main_pool_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        hand_over.shared.workers.wait_for_main_pool_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
     }
 
     /// Pauses all event loops, and forwards their last replies. Returns `false`, with the loops back at work, if they do
@@ -222,7 +214,7 @@ impl ConnectionReleasePlan {
         let all = self.loops + reads.len();
         reads.push(self.read);
         reads.iter().try_for_each(|read| read.becomes(loops.as_fd()))?;
-        let _all_read = Arc::clone(hand_over.workers.event_loop_standby()).keep_all_loops_awake();
+        let _all_read = Arc::clone(hand_over.shared.workers.event_loop_standby()).keep_all_loops_awake();
         let rest = (0..all).try_for_each(|_| {
             told_to_rest.send(&fuse_forget_message_that_pauses_loop()).map(drop).map_err(failed)?;
             let root = Arc::clone(root);
@@ -233,22 +225,23 @@ impl ConnectionReleasePlan {
                 }
             })
         });
-        let rests = rest.is_ok() && hand_over.gate.wait_for_paused_loops(all, JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        let rests =
+            rest.is_ok() && hand_over.shared.gate.wait_for_paused_loops(all, JOBS_AND_LOOPS_IDLE_TIMEOUT);
         // Do not wait for files that are still open: closing one may need a request, and the event loops are paused.
         let may_stay = rests && hand_over.files_to_wait_for(drain).is_empty();
         if may_stay {
-            hand_over.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+            hand_over.shared.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
         }
         let stays = may_stay && hand_over.files_to_wait_for(drain).is_empty();
         if stays {
             hand_over.leave_held_requests_to_next_daemon();
         } else {
             reads.iter().try_for_each(|read| read.becomes(self.kernel.as_fd()))?;
-            hand_over.gate.resume_event_loops();
+            hand_over.shared.gate.resume_event_loops();
         }
         // An answer that is on its way into the socket must still be forwarded.
-        hand_over.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
-        if !hand_over.cache.wait_for_request_blocking_invalidations(INVALIDATION_WAIT) {
+        hand_over.shared.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        if !hand_over.shared.cache.wait_for_request_blocking_invalidations(INVALIDATION_WAIT) {
             log::debug!("the hand-over does not wait for an invalidation that is slow");
         }
         loops.send(STOP_FORWARDING_REPLIES_MESSAGE).map_err(failed)?;
@@ -319,36 +312,14 @@ pub(super) struct HandOver {
     event_loops: Arc<EventLoops>,
     lender: Arc<RecordLender>,
     virtual_files: Arc<VirtualFiles>,
-    held: Arc<RequestsHeldForNextDaemon>,
-    retries: Arc<EstaleRetryTable>,
-    gate: Arc<HandOverGate>,
-    opens: Arc<OpenFileTable>,
-    workers: Arc<Workers>,
-    cache: Arc<KernelCache>,
-    inodes: Arc<InodeNumberMap>,
-    recovery: Arc<Recovery>,
-    disk: Arc<Disk>,
-    horizon: Arc<LastSyncTracker>,
+    shared: Arc<Shared>,
+    store: Arc<Store>,
 }
 
-tables!(HandOver {
-    held
-} except {
-    event_loops, lender, virtual_files, retries, gate, opens, workers, cache, inodes, recovery, disk, horizon
-});
-
 impl HandOver {
-    #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &crate::store::Store,
-        inodes: &Arc<InodeNumberMap>,
-        cache: &Arc<KernelCache>,
-        workers: &Arc<Workers>,
-        opens: &Arc<OpenFileTable>,
-        gate: &Arc<HandOverGate>,
-        retries: &Arc<EstaleRetryTable>,
-        held: &Arc<RequestsHeldForNextDaemon>,
+        store: &Arc<Store>,
+        shared: &Arc<Shared>,
         virtual_files: &Arc<VirtualFiles>,
         lender: &Arc<RecordLender>,
         event_loops: &Arc<EventLoops>,
@@ -357,16 +328,8 @@ impl HandOver {
             event_loops: Arc::clone(event_loops),
             lender: Arc::clone(lender),
             virtual_files: Arc::clone(virtual_files),
-            held: Arc::clone(held),
-            retries: Arc::clone(retries),
-            gate: Arc::clone(gate),
-            opens: Arc::clone(opens),
-            workers: Arc::clone(workers),
-            cache: Arc::clone(cache),
-            inodes: Arc::clone(inodes),
-            recovery: Arc::clone(&store.recovery),
-            disk: Arc::clone(&store.base.disk),
-            horizon: Arc::clone(&store.base.horizon),
+            shared: Arc::clone(shared),
+            store: Arc::clone(store),
         })
     }
 
@@ -375,7 +338,8 @@ impl HandOver {
     fn files_to_wait_for(&self, drain: &mut DrainDeadlines) -> OpenerThreadByFile {
         let mut open = OpenerThreadByFile::new();
         open.extend(
-            self.opens
+            self.shared
+                .opens
                 .handles_needing_daemon()
                 .into_iter()
                 .map(|(fh, tid)| (NonTransferableOpenId::Value(fh), tid)),
@@ -413,8 +377,8 @@ impl HandOver {
     /// CREATEs, which hold a directory's lock, while a close waits for an invalidation.
     fn serve_held_opens_that_block_closes(&self, awaited: &OpenerThreadByFile) {
         let threads: HashSet<u32> = awaited.values().copied().filter(|tid| *tid != 0).collect();
-        let needs_locks = self.cache.has_invalidations_requests_may_await();
-        self.gate.serve_chosen_held_requests(|tid, waiter| {
+        let needs_locks = self.shared.cache.has_invalidations_requests_may_await();
+        self.shared.gate.serve_chosen_held_requests(|tid, waiter| {
             threads.contains(&tid) || needs_locks && waiter == HeldRequestKind::Create
         });
     }
@@ -433,15 +397,18 @@ impl HandOver {
 
     /// Leaves the requests that wait for something, and have done nothing yet, to the next daemon.
     fn leave_held_requests_to_next_daemon(&self) {
-        self.workers.removal_wait_queue().leave_unanswered_for_next_daemon(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        self.shared
+            .workers
+            .removal_wait_queue()
+            .leave_unanswered_for_next_daemon(JOBS_AND_LOOPS_IDLE_TIMEOUT);
         self.virtual_files.leave_waiters_to_next_daemon(JOBS_AND_LOOPS_IDLE_TIMEOUT);
-        self.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
-        self.held.leave_to_next_daemon();
-        for (tid, flags) in self.retries.opens_being_retried() {
-            self.inodes.journal_open_refused_with_estale(tid, flags.0);
+        self.shared.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        self.shared.held.leave_to_next_daemon();
+        for (tid, flags) in self.shared.retries.opens_being_retried() {
+            self.shared.inodes.journal_open_refused_with_estale(tid, flags.0);
         }
-        self.gate.leave_held_opens_to_next_daemon(
-            &self.inodes,
+        self.shared.gate.leave_held_opens_to_next_daemon(
+            &self.shared.inodes,
             !kernel::is_feature_missing(FuseKernelFeature::Resend),
         );
     }

@@ -139,7 +139,6 @@ fn path_to(places: &JournalDirectoryIndex, (mut parent, word): (u64, &str)) -> O
 
 impl InheritedInodes {
     /// Reads `text`, an earlier daemon's list of the inode numbers that the kernel has. `top` is the root of the mount.
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(in crate::fuse) fn from_journal_text(
         store: &crate::store::Store,
         top: NodeId,
@@ -191,7 +190,7 @@ impl InheritedInodes {
             open_files: notes.open_files,
         };
         let mut closed = HashSet::new();
-        if store.base.disk.is_stand_in_store() {
+        if store.disk.is_stand_in_store() {
             known.searches = notes.searches;
         } else if notes.searches.count() > 0 {
             closed = known.directories_searched_without_permission(&notes.searches);

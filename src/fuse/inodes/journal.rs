@@ -200,7 +200,7 @@ impl InodeNumberMap {
         id: NodeId,
         is_directory: bool,
     ) -> Option<JournalParentAndName<'static>> {
-        let (parent, name) = self.tree.parent_and_name(id).ok()?;
+        let (parent, name) = self.store.tree.parent_and_name(id).ok()?;
         Some(JournalParentAndName::new(is_directory, self.number(parent).0, &name))
     }
 
@@ -264,7 +264,7 @@ impl InodeNumberMap {
             let nodes = next_node_batch_after(cached, &mut rewrite.cached);
             is_whole &= nodes.len() < LINES_PER_REWRITE_STEP;
             for id in nodes {
-                match self.tree.has_nonzero_refcount(id) {
+                match self.store.tree.has_nonzero_refcount(id) {
                     true => lines.push(InodeJournalLine::Cached(self.number(id).0)),
                     // Drop the unreferenced node here: a failed request releases it without telling the journal.
                     false => _ = cached.remove(&id),
@@ -398,9 +398,9 @@ impl InodeNumberMap {
         let lists_node =
             |journal: &InodeNumberJournal| journal.cached.is_some() || journal.directories.contains(&id);
         let mut journal = self.lock_journal().filter(|journal| lists_node(journal));
-        self.tree.release_references(id, references);
+        self.store.tree.release_references(id, references);
         if let Some(journal) = &mut journal
-            && !self.tree.has_nonzero_refcount(id)
+            && !self.store.tree.has_nonzero_refcount(id)
         {
             self.drop_directory_from_journal(journal, id);
             if let Some(cached) = &mut journal.cached {
@@ -467,7 +467,7 @@ impl InodeNumberMap {
         let own = open.into_iter().map(|id| (self.number(id).0, id));
         for (number, id) in own.chain(self.inherited.open_files()) {
             let mut above = id;
-            while let Ok((parent, _)) = self.tree.parent_and_name(above)
+            while let Ok((parent, _)) = self.store.tree.parent_and_name(above)
                 && parent != self.top
                 && parent != above
             {

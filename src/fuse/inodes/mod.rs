@@ -28,16 +28,12 @@ use crate::fuse::inodes::inherited::{InheritedInodes, MissingDirectoryCreator};
 use crate::fuse::inodes::journal::InodeNumberJournal;
 use crate::fuse::inodes::open_files::AdoptedFiles;
 use crate::fuse::inodes::puts::UnfinishedPutsAndRenames;
-use crate::store::records::Records;
-use crate::store::removal::Removing;
-use crate::store::tree::KeyTree;
+use crate::store::Store;
 use crate::store::{NOWHERE, NodeId, ROOT};
 
 /// The inode numbers of one mount.
 pub(super) struct InodeNumberMap {
-    tree: Arc<KeyTree>,
-    removing: Arc<Removing>,
-    records: Arc<Records>,
+    store: Arc<Store>,
     top: NodeId,
     incarnation: Incarnation,
     /// The highest node slot in any inode number that this daemon issued. Higher slots are from 128 or more daemons ago.
@@ -56,17 +52,13 @@ pub(super) struct InodeNumberMap {
     ended_moves: AtomicU64,
 }
 
-tables!(InodeNumberMap { inherited, adopted_files, journal, puts } except { tree, removing, records });
+tables!(InodeNumberMap { inherited, adopted_files, journal, puts } except { store });
 
 impl InodeNumberMap {
     /// Creates the map for a connection that ends with this daemon, and so records no numbers for a successor.
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
-    pub(super) fn new(store: &crate::store::Store, top: NodeId) -> Self {
+    pub(super) fn new(store: &Arc<Store>, top: NodeId) -> Self {
         InodeNumberMap {
-            tree: Arc::clone(&store.tree),
-            removing: Arc::clone(&store.removing),
-            records: Arc::clone(&store.records),
-
+            store: Arc::clone(store),
             top,
             incarnation: Incarnation::default(),
             highest_slot: AtomicU32::new(u32::MAX),
@@ -81,9 +73,8 @@ impl InodeNumberMap {
     }
 
     /// Creates the map for a supervised connection. Reads the last daemon's inode numbers from `file`, and appends its own.
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn from_previous_daemons_journal(
-        store: &crate::store::Store,
+        store: &Arc<Store>,
         top: NodeId,
         incarnation: Incarnation,
         file: File,
@@ -94,8 +85,8 @@ impl InodeNumberMap {
         let mut inherited = InheritedInodes::from_journal_text(store, top, &text, make_missing);
         drop(text);
         // A stand-in for an opening store lists nothing, so keep the readdir cookies for the next daemon to continue.
-        let keeps_cookies = store.tree.are_old_readdir_cookies_valid()
-            || store.base.disk.path_of_store_being_opened().is_some();
+        let keeps_cookies =
+            store.tree.are_old_readdir_cookies_valid() || store.disk.path_of_store_being_opened().is_some();
         let cookies = inherited.cookies.filter(|_| keeps_cookies).unwrap_or(incarnation);
         let highest_slot =
             AtomicU32::new(if incarnation.is_before_first_wraparound() { u32::MAX } else { 0 });
@@ -106,10 +97,7 @@ impl InodeNumberMap {
         inherited.puts.mark_earlier_daemons_writers_lost();
         let puts = Mutex::new(UnfinishedPutsAndRenames::new(std::mem::take(&mut inherited.puts)));
         let inodes = InodeNumberMap {
-            tree: Arc::clone(&store.tree),
-            removing: Arc::clone(&store.removing),
-            records: Arc::clone(&store.records),
-
+            store: Arc::clone(store),
             top,
             incarnation,
             highest_slot,
@@ -158,7 +146,7 @@ impl InodeNumberMap {
     /// Invalidates the earlier daemons' numbers of unresolved directories that a removal has deleted from these tenants.
     pub(super) fn invalidate_earlier_daemons_removed_dirs(&self, tenants: impl Iterator<Item = NodeId>) {
         if self.inherited.has_unresolved_directories() {
-            let emptied = tenants.filter(|dir| !self.removing.will_restore_directories_at(*dir));
+            let emptied = tenants.filter(|dir| !self.store.removing.will_restore_directories_at(*dir));
             let numbers: HashSet<u64> = emptied.map(|dir| self.number(dir).0).collect();
             self.inherited.invalidate_unresolved_children(|parent| numbers.contains(&parent));
         }
@@ -232,7 +220,7 @@ mod tests {
     fn the_next_daemon_knows_the_numbers_of_directories_that_the_kernel_has() {
         let (_dir, fs) = quiet();
         let store = &fs.store;
-        let top = fs.inodes.mount_root_node();
+        let top = fs.shared.inodes.mount_root_node();
         let file = tempfile::tempfile().unwrap();
         let daemon = |n| {
             InodeNumberMap::from_previous_daemons_journal(
@@ -276,7 +264,7 @@ mod tests {
     ) -> InodeNumberMap {
         InodeNumberMap::from_previous_daemons_journal(
             &fs.store,
-            fs.inodes.mount_root_node(),
+            fs.shared.inodes.mount_root_node(),
             Incarnation(1),
             file.try_clone().unwrap(),
             make,
@@ -299,7 +287,7 @@ mod tests {
     #[test]
     fn a_missing_directory_is_made_at_its_first_use_unless_it_was_removed() {
         let (_dir, fs) = quiet();
-        let top = fs.inodes.mount_root_node();
+        let top = fs.shared.inodes.mount_root_node();
         let file = journal_of_four();
         let make = || {
             let namespace = Arc::clone(&fs.store.namespace);
@@ -319,7 +307,7 @@ mod tests {
     #[test]
     fn a_new_directory_does_not_get_the_number_of_a_lost_one() {
         let (_dir, fs) = quiet();
-        let top = fs.inodes.mount_root_node();
+        let top = fs.shared.inodes.mount_root_node();
         let kept = fs.store.namespace.make_dir(top, b"c", OWNER).unwrap();
         let inodes = follow(&fs, &journal_of_four(), None);
         inodes.resolve_inherited_directory_name(top, b"a");
@@ -332,7 +320,7 @@ mod tests {
     fn a_number_is_not_mistaken_a_lap_later() {
         let (_dir, fs) = quiet();
         let store = &fs.store;
-        let top = fs.inodes.mount_root_node();
+        let top = fs.shared.inodes.mount_root_node();
         let file = tempfile::tempfile().unwrap();
         let daemon = |n| {
             InodeNumberMap::from_previous_daemons_journal(
@@ -360,7 +348,7 @@ mod tests {
     fn deleted_and_moved_directories_leave_the_journal() {
         let (_dir, fs) = quiet();
         let store = &fs.store;
-        let top = fs.inodes.mount_root_node();
+        let top = fs.shared.inodes.mount_root_node();
         let file = tempfile::tempfile().unwrap();
         let inodes = follow(&fs, &file, None);
         let dir = store.namespace.make_dir(top, b"d", OWNER).unwrap();
@@ -382,7 +370,7 @@ mod tests {
     fn the_journal_is_written_anew_in_steps_and_is_whole_after_each() {
         let (_dir, fs) = quiet();
         let store = &fs.store;
-        let top = fs.inodes.mount_root_node();
+        let top = fs.shared.inodes.mount_root_node();
         let file = tempfile::tempfile().unwrap();
         let inodes = InodeNumberMap::from_previous_daemons_journal(
             store,

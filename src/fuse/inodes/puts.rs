@@ -125,7 +125,7 @@ impl LockedUnfinishedPuts<'_> {
 impl InodeNumberMap {
     fn lock_unfinished_puts(&self) -> LockedUnfinishedPuts<'_> {
         let journal = self.lock_journal();
-        LockedUnfinishedPuts { tree: &self.tree, puts: self.puts.lock(), journal }
+        LockedUnfinishedPuts { tree: &self.store.tree, puts: self.puts.lock(), journal }
     }
 
     fn unlock_puts_and_compact_journal(&self, locked: LockedUnfinishedPuts<'_>) {
@@ -139,7 +139,7 @@ impl InodeNumberMap {
     /// otherwise queue behind one that waits for the store's index.
     fn lock_puts_and_hash_path(&self, at: &EntryName) -> Option<(LockedUnfinishedPuts<'_>, HashedKeyPath)> {
         let ended_moves = self.ended_moves.load(Ordering::Acquire);
-        let name = hashed_paths_of_directories(&self.tree, [at.dir].into_iter()).pop()??.join(&at.name);
+        let name = hashed_paths_of_directories(&self.store.tree, [at.dir].into_iter()).pop()??.join(&at.name);
         let mut locked = self.lock_unfinished_puts();
         let may_have_moved =
             locked.puts.has_moving_directory() || self.ended_moves.load(Ordering::Acquire) != ended_moves;
@@ -186,6 +186,7 @@ impl InodeNumberMap {
         rename: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let begun = self
+            .store
             .records
             .is_directory(id)
             .then(|| self.lock_unfinished_puts().begin_directory_rename(id, to))

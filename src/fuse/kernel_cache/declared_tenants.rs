@@ -5,13 +5,10 @@ use std::time::Duration;
 
 use crate::config::TenantsFile;
 use crate::error::Result;
-use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::writes::EntryName;
 use crate::key::Tenant;
 use crate::store::ROOT;
-use crate::store::tenants::TenantEditor;
-use crate::store::tree::KeyTree;
 
 /// How long a reload waits for its invalidations, which need the root directory's lock in the kernel.
 const RELOAD_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,41 +16,33 @@ const RELOAD_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Changes a mount's tenants from any thread but an event loop.
 pub(crate) struct TenantsFileApplier {
     cache: Arc<KernelCache>,
-    inodes: Arc<InodeNumberMap>,
-    tenants: Arc<TenantEditor>,
-    tree: Arc<KeyTree>,
 }
 
 impl TenantsFileApplier {
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
-    pub(in crate::fuse) fn new(
-        store: &crate::store::Store,
-        inodes: &Arc<InodeNumberMap>,
-        cache: &Arc<KernelCache>,
-    ) -> Self {
-        TenantsFileApplier {
-            cache: Arc::clone(cache),
-            inodes: Arc::clone(inodes),
-            tenants: Arc::clone(&store.tenants),
-            tree: Arc::clone(&store.tree),
-        }
+    pub(in crate::fuse) fn new(cache: &Arc<KernelCache>) -> Self {
+        TenantsFileApplier { cache: Arc::clone(cache) }
     }
 
     /// Returns once clients see the tenants as the file declares them.
     pub(crate) fn apply_and_invalidate(&self, file: &TenantsFile) -> Result<()> {
-        let TenantsFileApplier { cache, inodes, .. } = self;
+        let cache = &self.cache;
         let touched = |tenant: &Tenant, is_new: bool| {
             // The entry of a tenant that existed must stay, or its bind mounts would show as deleted.
-            if is_new && inodes.mount_root_node() == ROOT {
+            if is_new && cache.inodes.mount_root_node() == ROOT {
                 cache.invalidate_listing(ROOT);
                 cache.run_after_entry_invalidated(
                     Some(EntryName::new(ROOT, tenant.as_str().as_bytes())),
                     || (),
                 );
             }
-            self.tree.tenant_node(tenant).into_iter().for_each(|node| cache.invalidate_attributes(node));
+            cache
+                .store
+                .tree
+                .tenant_node(tenant)
+                .into_iter()
+                .for_each(|node| cache.invalidate_attributes(node));
         };
-        let declared = self.tenants.apply_tenants_file(file, &touched);
+        let declared = cache.store.tenants.apply_tenants_file(file, &touched);
         if !cache.wait_for_request_blocking_invalidations(RELOAD_INVALIDATION_TIMEOUT) {
             log::warn!(
                 "gave up after {RELOAD_INVALIDATION_TIMEOUT:?} on a close that waits for a locked directory"

@@ -38,7 +38,7 @@ pub(in crate::fuse) fn start_invalidating_inherited_dirs(
     let rest = first.split_off(directory_count_invalidated_at_start().min(first.len()));
     cache.invalidate_inherited_dirs_before_serving(&invalidator, first);
     // To save CPU, a temporary stand-in daemon leaves the remaining directories to the next daemon.
-    if rest.is_empty() || cache.disk.path_of_store_being_opened().is_some() {
+    if rest.is_empty() || cache.store.disk.path_of_store_being_opened().is_some() {
         return Ok(());
     }
     cache.has_inherited_listings.store(true, Ordering::Release);

@@ -72,7 +72,7 @@ impl KernelCache {
     fn begin_listing(&self, dir: NodeId, tid: u32) {
         let is_inherited = dir == self.inodes.mount_root_node()
             || self.inodes.inherited().inherited_number_of(dir).is_some();
-        let may_be_cached = self.tree.note_listed(dir) || is_inherited;
+        let may_be_cached = self.store.tree.note_listed(dir) || is_inherited;
         if self.listed.lock().get(&dir).is_some_and(Option::is_some) {
             return;
         }

@@ -91,7 +91,7 @@ impl KernelCache {
         let names = sample.len() as u64 * MISSING_NAMES_PER_SAMPLE;
         drop(sample);
         if names > MIN_NEGATIVE_ENTRY_LIMIT
-            && names > self.tree.key_count()
+            && names > self.store.tree.key_count()
             && !self.misses.is_dropping.swap(true, Ordering::SeqCst)
         {
             self.start_dropping_negative_entries();

@@ -79,12 +79,8 @@ use crate::os::device::Number;
 use crate::os::kernel::{self, FuseKernelFeature};
 use crate::os::{file_locks, notify};
 use crate::store::NodeId;
-use crate::store::disk::Disk;
+use crate::store::Store;
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::records::Records;
-use crate::store::removal::Removing;
-use crate::store::report::events::StoreEventChannels;
-use crate::store::tree::KeyTree;
 use crate::sync::Mutex;
 use crate::tables::SplitMap;
 use crate::workers::pool::Job;
@@ -102,11 +98,7 @@ const INVALIDATIONS_AWAITED_PER_CLOSE: usize = 2;
 
 /// What the mount knows of the kernel's caches, and its ways to invalidate them.
 pub(super) struct KernelCache {
-    tree: Arc<KeyTree>,
-    removing: Arc<Removing>,
-    records: Arc<Records>,
-    disk: Arc<Disk>,
-    events: Arc<StoreEventChannels>,
+    store: Arc<Store>,
     inodes: Arc<InodeNumberMap>,
     /// Sends the notifications that run on the calling thread instead of a queue.
     notifier: Mutex<Option<Notifier>>,
@@ -138,7 +130,7 @@ pub(super) struct KernelCache {
 
 tables!(KernelCache {
     awaited, unawaited, stale, listed, listed_early, unfinished_listings, replaced, overdue, misses
-} except { tree, removing, records, disk, inodes });
+} except { store, inodes });
 
 /// How long the kernel may cache an answer whose invalidation needs this kernel feature: not at all if it is missing.
 pub(super) fn ttl_if_kernel_can_invalidate(invalidation: FuseKernelFeature) -> Duration {
@@ -150,17 +142,11 @@ fn is_blocked_by_removal(tenant_epoch: &TenantEpoch) -> bool {
 }
 
 impl KernelCache {
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
-    pub(super) fn new(store: &crate::store::Store, inodes: &Arc<InodeNumberMap>) -> Self {
+    pub(super) fn new(store: &Arc<Store>, inodes: &Arc<InodeNumberMap>) -> Self {
         let mut listed = SplitMap::default();
         listed.insert(inodes.mount_root_node(), None);
         KernelCache {
-            tree: Arc::clone(&store.tree),
-            removing: Arc::clone(&store.removing),
-            records: Arc::clone(&store.records),
-            disk: Arc::clone(&store.base.disk),
-            events: Arc::clone(&store.base.events),
-
+            store: Arc::clone(store),
             inodes: Arc::clone(inodes),
             notifier: Mutex::default(),
             device: Mutex::default(),
@@ -323,7 +309,7 @@ impl KernelCache {
         };
         self.inodes
             .node(*ino)
-            .and_then(|id| self.records.tenant_epoch_of(id))
+            .and_then(|id| self.store.records.tenant_epoch_of(id))
             .ok()
             .map(|tenant_epoch| tenant_epoch.number)
     }
@@ -337,7 +323,7 @@ impl KernelCache {
 
     /// Whether a removal is under way in a node's tenant, and blocks changes there.
     pub(super) fn is_being_removed(&self, id: NodeId) -> bool {
-        self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_blocked_by_removal(&tenant_epoch))
+        self.store.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_blocked_by_removal(&tenant_epoch))
     }
 
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
@@ -383,7 +369,7 @@ impl KernelCache {
     /// tell, since that daemon's count of references is unknown.
     fn job_to_detect_dropped_inherited_dir(&self, id: NodeId, number: u64) -> Option<Job> {
         let device = self.device()?;
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.store.tree);
         Some(Box::new(move || {
             if matches!(notify::invalidate_attributes(device.as_fd(), number), Ok(false)) {
                 tree.note_kernel_dropped_directory_inode(id);
@@ -420,8 +406,8 @@ impl KernelCache {
     pub(super) fn drop_state_if_inode_forgotten(&self, id: NodeId) {
         // An earlier daemon's references to a directory are not counted.
         let is_dropped = || match self.inodes.inherited().inherited_number_of(id) {
-            Some(_) => !self.tree.exists(id),
-            None => id != self.inodes.mount_root_node() && !self.tree.has_nonzero_refcount(id),
+            Some(_) => !self.store.tree.exists(id),
+            None => id != self.inodes.mount_root_node() && !self.store.tree.has_nonzero_refcount(id),
         };
         // A look-up may bring the node back at any time, so each table stays locked from the check to the change.
         for notes in [&self.replaced, &self.listed_early] {
@@ -475,31 +461,31 @@ mod tests {
     #[test]
     fn a_close_is_answered_when_the_kernel_has_forgotten_its_entry() {
         let (_dir, fs) = quiet();
-        let kernel = listen(&fs.cache.awaited);
-        let top = fs.inodes.mount_root_node();
-        let answer = close(&fs.cache);
+        let kernel = listen(&fs.shared.cache.awaited);
+        let top = fs.shared.inodes.mount_root_node();
+        let answer = close(&fs.shared.cache);
         assert!(
             matches!(answer.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty))
-                && fs.cache.is_entry_invalidation_queued(top, b"k")
+                && fs.shared.cache.is_entry_invalidation_queued(top, b"k")
         );
         let Ok(Invalidation::Entry { then: Some(forgotten), .. }) = kernel.recv() else { panic!("no entry") };
         forgotten();
-        assert!(answer.try_recv().is_ok() && !fs.cache.is_entry_invalidation_queued(top, b"k"));
-        fs.cache.disconnect();
-        assert!(close(&fs.cache).try_recv().is_ok(), "no kernel is left to wait for");
+        assert!(answer.try_recv().is_ok() && !fs.shared.cache.is_entry_invalidation_queued(top, b"k"));
+        fs.shared.cache.disconnect();
+        assert!(close(&fs.shared.cache).try_recv().is_ok(), "no kernel is left to wait for");
     }
 
     #[test]
     fn no_close_waits_for_a_directory_that_is_being_removed() {
         let (_dir, fs) = quiet();
-        let awaited = listen(&fs.cache.awaited);
-        let unawaited = listen(&fs.cache.unawaited);
+        let awaited = listen(&fs.shared.cache.awaited);
+        let unawaited = listen(&fs.shared.cache.unawaited);
         fs.store.removing.accept_removal(&Removal {
             scope: Scope::Global,
             generation: Generation(1),
             mode: Mode::Physical,
         });
-        assert!(close(&fs.cache).try_recv().is_ok());
+        assert!(close(&fs.shared.cache).try_recv().is_ok());
         assert!(
             unawaited.recv().is_ok()
                 && matches!(awaited.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty))
@@ -526,16 +512,16 @@ mod tests {
     #[test]
     fn closes_wait_for_invalidations_while_too_many_are_queued() {
         let (_dir, fs) = quiet();
-        let kernel = listen(&fs.cache.awaited);
-        let tenant_epoch = fs.store.records.tenant_epoch_of(fs.inodes.mount_root_node()).unwrap();
+        let kernel = listen(&fs.shared.cache.awaited);
+        let tenant_epoch = fs.store.records.tenant_epoch_of(fs.shared.inodes.mount_root_node()).unwrap();
         let _stuck = fall_behind(
-            &fs.cache,
+            &fs.shared.cache,
             INVALIDATION_BACKLOG_THAT_DELAYS_CLOSE + 3 * INVALIDATIONS_AWAITED_PER_CLOSE,
         );
         let (reply, answers) = mpsc::channel();
         for n in 0..4 {
             let reply = reply.clone();
-            fs.cache.reply_after_invalidations(
+            fs.shared.cache.reply_after_invalidations(
                 &tenant_epoch,
                 Vec::new(),
                 Box::new(move || reply.send(n).unwrap()),
@@ -549,7 +535,7 @@ mod tests {
     #[test]
     fn a_removal_invalidates_its_directories_first() {
         let (_dir, fs) = quiet();
-        let top = fs.inodes.mount_root_node();
+        let top = fs.shared.inodes.mount_root_node();
         let owner = crate::store::Owner { mode: 0o755, uid: 0, gid: 0 };
         let dir = fs.store.namespace.make_dir(top, b"d", owner).unwrap();
         let link = fs.store.namespace.make_symlink(top, b"l", b"d", owner).unwrap();
@@ -558,8 +544,8 @@ mod tests {
             .removing
             .remove(&Removal { scope: Scope::Global, generation: Generation(1), mode: Mode::Physical })
             .unwrap();
-        let (unlock, ran) = fall_behind(&fs.cache, 100);
-        let forgotten = fs.cache.invalidate_entries_with_priority(&[dir, link]);
+        let (unlock, ran) = fall_behind(&fs.shared.cache, 100);
+        let forgotten = fs.shared.cache.invalidate_entries_with_priority(&[dir, link]);
         assert_eq!(forgotten.try_recv(), Err(mpsc::TryRecvError::Empty), "the queue is stuck");
         drop(unlock);
         let names = |next| match next {
@@ -573,10 +559,11 @@ mod tests {
     #[test]
     fn a_listing_is_early_only_while_a_key_is_being_created() {
         let (_dir, fs) = quiet();
-        let is_early =
-            |is_creating| fs.cache.is_listed_during_create(fs.inodes.mount_root_node(), || is_creating);
+        let is_early = |is_creating| {
+            fs.shared.cache.is_listed_during_create(fs.shared.inodes.mount_root_node(), || is_creating)
+        };
         assert!(!is_early(true), "it was not listed");
-        fs.cache.drop_listing_read_during_create(fs.inodes.mount_root_node());
+        fs.shared.cache.drop_listing_read_during_create(fs.shared.inodes.mount_root_node());
         assert_eq!([true, false, true].map(is_early), [true, false, false]);
     }
 }

@@ -20,7 +20,7 @@ pub(in crate::fuse) fn start_forwarding_store_events(
     workers: &Arc<Workers>,
     invalidator: Invalidator,
 ) -> Result<()> {
-    let events = cache.events.subscribe();
+    let events = cache.store.events.subscribe();
     let cache = Arc::downgrade(cache);
     let workers = Arc::downgrade(workers);
     // A removal may have millions of entries, and other tenants' events and removals must not wait for them.

@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn a_listing_counts_until_its_thread_goes_on() {
         let (_dir, fs) = quiet();
-        let top = fs.inodes.mount_root_node();
+        let top = fs.shared.inodes.mount_root_node();
         let other = fs.store.namespace.make_dir(top, b"d", Owner { mode: 0o755, uid: 0, gid: 0 }).unwrap();
         let now = Instant::now();
         let mut listings = UnfinishedListings::default();

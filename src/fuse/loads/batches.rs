@@ -55,16 +55,19 @@ impl RecordLender {
         let through = self.record_opener_if_caller_allowed(who, ino)?;
         let channel = self.channels.get(number)?;
         let (dir, credentials) = self.searchable_directory(who, ino)?;
-        let opener = self.opens.processes.opener_for_eviction_order(who);
-        self.opens.activity.record_tenant_use(self.records.tenant_epoch_of(dir)?.number, Instant::now());
+        let opener = self.shared.opens.processes.opener_for_eviction_order(who);
+        self.shared
+            .opens
+            .activity
+            .record_tenant_use(self.store.records.tenant_epoch_of(dir)?.number, Instant::now());
         let lend = |id| {
-            self.reader.open_value_to_pass_to_client(
+            self.store.reader.open_value_to_pass_to_client(
                 id,
                 opener,
                 through,
                 client_verifies,
                 |file: &File, attr| {
-                    self.opens.check_descriptor_limit(who, file)?;
+                    self.shared.opens.check_descriptor_limit(who, file)?;
                     self.access.check_permission_with_attr(&credentials, id, file, attr, READ)
                 },
             )
@@ -92,10 +95,10 @@ impl RecordLender {
 
     /// Has other threads bring these names' records into memory, so that the disk reads for their opens overlap.
     fn prefetch_for_opens(&self, dir: NodeId, names: &[Box<[u8]>], through: &Arc<Handles>) {
-        for id in names.iter().filter_map(|name| self.records.child(dir, name)) {
-            let reader = Arc::clone(&self.reader);
+        for id in names.iter().filter_map(|name| self.store.records.child(dir, name)) {
+            let reader = Arc::clone(&self.store.reader);
             let through = Arc::clone(through);
-            self.workers.run_job_of_kind(PoolJobKind::Lookup, move || {
+            self.shared.workers.run_job_of_kind(PoolJobKind::Lookup, move || {
                 reader.prefetch_record_inode_and_acl(id, &through)
             });
         }
@@ -103,9 +106,9 @@ impl RecordLender {
 
     /// A request's directory and the caller's credentials, if it may search there. The kernel has checked the parents.
     fn searchable_directory(&self, who: Caller, ino: INodeNo) -> Result<(NodeId, Credentials)> {
-        let dir = self.inodes.node(ino)?;
+        let dir = self.shared.inodes.node(ino)?;
         let credentials = who.credentials();
-        let attr = self.records.tenant_epoch_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
+        let attr = self.store.records.tenant_epoch_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
         if attr.kind != FileType::Directory {
             return Err(Error::new(Kind::NotDirectory, "the ioctl is for a directory"));
         }
@@ -115,11 +118,11 @@ impl RecordLender {
 
     /// The value under a name. Fails while the name is being written, since what a caller sees then depends on who it is.
     fn published_node_unless_being_written(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
-        self.inodes.refuse_reserved_name(dir, name)?;
-        if !self.writes.staged_under_name(dir, name).is_empty() {
+        self.shared.inodes.refuse_reserved_name(dir, name)?;
+        if !self.shared.writes.staged_under_name(dir, name).is_empty() {
             return Err(Error::new(Kind::Locked, "the name is being written"));
         }
-        self.reader.find_value_in_directory(dir, name)
+        self.store.reader.find_value_in_directory(dir, name)
     }
 
     /// Turns the result of a name's lookup into the ioctl's errno: ENOENT for a miss, which is counted, and else EAGAIN.
@@ -130,6 +133,6 @@ impl RecordLender {
         found: Result<Option<T>>,
     ) -> std::result::Result<T, i32> {
         let found = found.map_err(|_| libc::EAGAIN)?;
-        found.ok_or(libc::ENOENT).inspect_err(|_| self.hits.count_batched_miss(dir, name))
+        found.ok_or(libc::ENOENT).inspect_err(|_| self.store.hits.count_batched_miss(dir, name))
     }
 }

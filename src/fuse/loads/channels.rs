@@ -163,10 +163,11 @@ impl DescriptorPassingSockets {
 impl RecordLender {
     /// Lets clients receive descriptors of records. Fails if no safe read-only mount of the store can be made for that.
     pub(crate) fn enable_descriptor_passing(&self, users: &IdmapUserNamespace) -> Result<()> {
-        if self.settings.kernel_options.iter().any(|option| option == "ro") {
+        if self.shared.settings.kernel_options.iter().any(|option| option == "ro") {
             return Err(Error::new(Kind::Unsupported, "no socket can be made on a read-only mount"));
         }
-        self.records
+        self.store
+            .records
             .create_mount_for_client_fds(users)
             .map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
@@ -176,8 +177,8 @@ impl RecordLender {
         let handles =
             self.channels.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
         if !lending::may_receive_record_descriptor(who.tid) {
-            self.reader.count_refused_descriptor_request(
-                self.inodes.node_or_invalid_id(ino),
+            self.store.reader.count_refused_descriptor_request(
+                self.shared.inodes.node_or_invalid_id(ino),
                 FdPassingRefusalReason::Client,
             );
             return Err(Error::new(Kind::NotPermitted, FdPassingRefusalReason::Client.describe()));
@@ -189,7 +190,7 @@ impl RecordLender {
     pub(crate) fn serve_connect_ioctl(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
         let tenant_epoch = self
             .record_opener_if_caller_allowed(who, ino)
-            .and_then(|_| self.records.tenant_epoch_of(self.inodes.node(ino)?));
+            .and_then(|_| self.store.records.tenant_epoch_of(self.shared.inodes.node(ino)?));
         let number = match tenant_epoch
             .and_then(|tenant_epoch| self.channels.reserve_channel_number(tenant_epoch.number))
         {
@@ -215,10 +216,10 @@ impl RecordLender {
 
     fn create_channel_listener(&self, number: u64) -> Result<OwnedFd> {
         let failed = |e| Error::os("cannot make a socket", e);
-        if self.gate.is_closed() {
+        if self.shared.gate.is_closed() {
             return Err(Error::new(Kind::Busy, "the mount is being handed over"));
         }
-        self.records.save_descriptors_passed_flag()?;
+        self.store.records.save_descriptors_passed_flag()?;
         let listener =
             net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .map_err(failed)?;

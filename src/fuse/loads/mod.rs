@@ -1,6 +1,5 @@
 //! `RecordLender` looks up many keys in one request, and passes read-only descriptors of their records to the client. It
-//! owns the sockets that carry those descriptors. It may call the components `DescriptorRevoker`, `VirtualFiles`,
-//! `RequestScheduler`, `AccessControl` and `NodeView`.
+//! owns the sockets that carry those descriptors.
 //!
 //! A client can thus load all the values of a prompt without a FUSE request for each key.
 
@@ -9,22 +8,15 @@ mod channels;
 
 use std::sync::Arc;
 
-use crate::config::MountSettings;
 use crate::fuse::access::AccessControl;
 use crate::fuse::cut_off::DescriptorRevoker;
-use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::loads::channels::DescriptorPassingSockets;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::PendingWriteTable;
-use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
-use crate::fuse::takeover::gate::HandOverGate;
+use crate::fuse::shared::Shared;
 use crate::fuse::virtual_files::VirtualFiles;
-use crate::store::hits::HitCounter;
-use crate::store::reading::ValueReader;
-use crate::store::records::Records;
-use crate::workers::Workers;
+use crate::store::Store;
 
 /// Serves the ioctls with which the client library loads values.
 pub(super) struct RecordLender {
@@ -34,22 +26,11 @@ pub(super) struct RecordLender {
     scheduler: Arc<RequestScheduler>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
-    gate: Arc<HandOverGate>,
-    writes: Arc<PendingWriteTable>,
-    opens: Arc<OpenFileTable>,
-    workers: Arc<Workers>,
-    inodes: Arc<InodeNumberMap>,
-    settings: Arc<MountSettings>,
-    reader: Arc<ValueReader>,
-    hits: Arc<HitCounter>,
-    records: Arc<Records>,
+    shared: Arc<Shared>,
+    store: Arc<Store>,
 }
 
-tables!(RecordLender {
-    channels
-} except {
-    revoker, virtual_files, scheduler, access, view, gate, writes, opens, workers, inodes, settings, reader, hits, records
-});
+tables!(RecordLender { channels } except { revoker, virtual_files, scheduler, access, view, shared, store });
 
 impl Scheduled for RecordLender {
     fn scheduler(&self) -> &RequestScheduler {
@@ -58,16 +39,9 @@ impl Scheduled for RecordLender {
 }
 
 impl RecordLender {
-    #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &crate::store::Store,
-        settings: &Arc<MountSettings>,
-        inodes: &Arc<InodeNumberMap>,
-        workers: &Arc<Workers>,
-        opens: &Arc<OpenFileTable>,
-        writes: &Arc<PendingWriteTable>,
-        gate: &Arc<HandOverGate>,
+        store: &Arc<Store>,
+        shared: &Arc<Shared>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
         scheduler: &Arc<RequestScheduler>,
@@ -81,15 +55,8 @@ impl RecordLender {
             scheduler: Arc::clone(scheduler),
             access: Arc::clone(access),
             view: Arc::clone(view),
-            gate: Arc::clone(gate),
-            writes: Arc::clone(writes),
-            opens: Arc::clone(opens),
-            workers: Arc::clone(workers),
-            inodes: Arc::clone(inodes),
-            settings: Arc::clone(settings),
-            reader: Arc::clone(&store.reader),
-            hits: Arc::clone(&store.hits),
-            records: Arc::clone(&store.records),
+            shared: Arc::clone(shared),
+            store: Arc::clone(store),
         })
     }
 }

@@ -119,13 +119,13 @@ impl RequestGuard<'_> {
         self.tickets.match_request_to_retry(
             self.count_request_and_get_caller(req),
             call,
-            self.inodes.node_or_invalid_id(ino),
+            self.shared.inodes.node_or_invalid_id(ino),
         )
     }
 
     /// The caller of a request. This also counts the request as one that a program waits for.
     fn count_request_and_get_caller(&self, req: &Request) -> Caller {
-        self.workers.count_request();
+        self.shared.workers.count_request();
         self.idmap.caller(req)
     }
 
@@ -175,7 +175,9 @@ impl RequestGuard<'_> {
     ) {
         self.exempt_new_name_from_miss_count(locked.who, &at, NameCreationKind::Exclusive);
         let backlog = matches!(what, EntryKindToCreate::Directory).then(|| {
-            self.store.mover.work_needed_before_mkdir(self.inodes.node_or_invalid_id(at.parent), &at.name)
+            self.store
+                .mover
+                .work_needed_before_mkdir(self.shared.inodes.node_or_invalid_id(at.parent), &at.name)
         });
         let plan = self.scheduler.plan_change_after_pending_closes(locked, &[&at]);
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.make_entry(locked.who, &at, &what, mode);
@@ -199,7 +201,9 @@ impl RequestGuard<'_> {
         remove: impl Fn(&DirectoryEditor, Caller, &ParentInodeAndName) -> Result<()> + Send + 'static,
     ) {
         let locked = self.caller_with_locked_directories(req, [name.parent; 2]);
-        self.cache.count_negative_entry(self.inodes.node_or_invalid_id(name.parent), &name.name);
+        self.shared
+            .cache
+            .count_negative_entry(self.shared.inodes.node_or_invalid_id(name.parent), &name.name);
         let plan = SchedulingPlan {
             work: PoolJobKind::Free,
             ..self.scheduler.plan_change_after_pending_closes(locked, &[&name])
@@ -220,7 +224,7 @@ impl RequestGuard<'_> {
 /// Returns ESTALE from a handler if the inode number died with an earlier daemon. The kernel then walks the path again.
 macro_rules! known {
     ($fs:ident, $ino:expr, $reply:ident) => {
-        if $fs.inodes.is_stale_from_earlier_daemon($ino) {
+        if $fs.shared.inodes.is_stale_from_earlier_daemon($ino) {
             return $reply.error(Errno::ESTALE);
         }
     };
@@ -280,7 +284,7 @@ impl Filesystem for Dispatcher {
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = self.begin_timed_request("getattr", FuseOperation::Getattr, ino);
         let who = fs.caller_of_possible_retry(req, RetriedCallKind::Inspect, ino);
-        if fs.inodes.is_stale_from_earlier_daemon(ino) {
+        if fs.shared.inodes.is_stale_from_earlier_daemon(ino) {
             screen!(fs, req, reply, RequestKind::Getattr, RequestTarget::Inode(ino));
             return reply.answer(fs.resolver.attr_of_earlier_daemons_open_file(who, ino));
         }
@@ -460,7 +464,7 @@ impl Filesystem for Dispatcher {
         let locked = fs.caller_with_locked_directories(req, [parent, newparent]);
         let [old, new] = [ParentInodeAndName::new(parent, name), ParentInodeAndName::new(newparent, newname)];
         fs.exempt_new_name_from_miss_count(locked.who, &new, NameCreationKind::Exclusive);
-        let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_invalid_id(at.parent), &*at.name));
+        let [from, to] = [&old, &new].map(|at| (fs.shared.inodes.node_or_invalid_id(at.parent), &*at.name));
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
         let backlog = fs.store.mover.work_needed_before_rename(from.into(), to.into(), is_exchange);
         let mut plan = fs.scheduler.plan_change_after_pending_closes(locked, &[&old, &new]);
@@ -510,7 +514,7 @@ impl Filesystem for Dispatcher {
         let flags = OpenFileFlags(flags.0);
         let opener = Arc::clone(&fs.opener);
         let who = fs.caller_of_possible_retry(req, RetriedCallKind::Open(flags), ino);
-        if fs.inodes.is_stale_from_earlier_daemon(ino) {
+        if fs.shared.inodes.is_stale_from_earlier_daemon(ino) {
             return fs.opener.refuse_open_unless_virus_scanner(
                 who,
                 NOWHERE,
@@ -522,9 +526,13 @@ impl Filesystem for Dispatcher {
             // A retry does not wait for a hand-over, because only this daemon has the state from its first attempt.
             return fs.opener.open(who, ino, flags, reply);
         }
-        fs.gate.admit_or_hold_open(who, HeldRequestKind::Open, reply, ReplyOpen::error, move |reply| {
-            opener.open(who, ino, flags, reply)
-        });
+        fs.shared.gate.admit_or_hold_open(
+            who,
+            HeldRequestKind::Open,
+            reply,
+            ReplyOpen::error,
+            move |reply| opener.open(who, ino, flags, reply),
+        );
     }
 
     /// The kernel sends ACCESS only if it checks no permissions itself, and then only root can use the mount.
@@ -595,7 +603,7 @@ impl Filesystem for Dispatcher {
         let opener = Arc::clone(&fs.opener);
         let locked = fs.creating_caller_with_owner(req, parent, owner);
         fs.store.namespace.mark_thread_as_value_creator(locked.who.tid);
-        fs.gate.admit_or_hold_open(
+        fs.shared.gate.admit_or_hold_open(
             locked.who,
             HeldRequestKind::Open,
             reply,
@@ -618,9 +626,9 @@ impl Filesystem for Dispatcher {
         let fs = self.begin_timed_request("read", FuseOperation::Read, ino);
         screen!(fs, req, reply, RequestKind::Read, RequestTarget::Inode(ino));
         let from = FileHandleOffset { fh, offset };
-        match fs.inodes.classify_number(ino) {
+        match fs.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => {
-                fs.workers.count_request();
+                fs.shared.workers.count_request();
                 fs.io.serve_read(from, size, lock_owner.map(|_| flags.0), reply);
             }
             // Refuse page cache reads (sendfile, splice), which have no lock owner: each open has its own file content.
@@ -645,11 +653,11 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin_timed_request("write", FuseOperation::Write, ino);
         screen!(fs, req, reply, RequestKind::Write, RequestTarget::Inode(ino));
-        match fs.inodes.classify_number(ino) {
+        match fs.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => {
                 let who = fs.caller_outside_retry(req);
                 if write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
-                    && let Some(handle) = fs.opens.handle(fh.0)
+                    && let Some(handle) = fs.shared.opens.handle(fh.0)
                     && let Err(e) = set_id::clear_set_id_bits(who, handle.file.file_without_waiting())
                 {
                     return reply.error(errno(&e));
@@ -664,7 +672,7 @@ impl Filesystem for Dispatcher {
                 };
                 fs.io.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
                 // Precreate the next put's file here, as uncached writers send no GETXATTR. Other loops serve the writer.
-                if offset == 0 && !fs.opens.is_passthrough_enabled() {
+                if offset == 0 && !fs.shared.opens.is_passthrough_enabled() {
                     fs.publisher.precreate_next_staging_file();
                 }
             }
@@ -682,7 +690,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin_timed_request("flush", FuseOperation::Flush, ino);
         screen!(fs, req, reply, RequestKind::Flush, RequestTarget::Inode(ino));
         let who = fs.caller_outside_retry(req);
-        match fs.inodes.classify_number(ino) {
+        match fs.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => {
                 fs.scheduler
                     .run_after_write_behind(&fs.closer, fh, move |closer| closer.flush(who, fh, reply))
@@ -704,7 +712,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin_timed_request("release", FuseOperation::Release, ino);
         fs.opener.note_release_of_inode(ino);
         screen!(fs, req, reply, RequestKind::Release, RequestTarget::Inode(ino));
-        match fs.inodes.classify_number(ino) {
+        match fs.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => {
                 fs.scheduler
                     .run_after_write_behind(&fs.closer, fh, move |closer| closer.release_file(fh, reply))
@@ -716,7 +724,7 @@ impl Filesystem for Dispatcher {
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin_timed_request("fsync", FuseOperation::Fsync, ino);
         screen!(fs, req, reply, RequestKind::Fsync, RequestTarget::Inode(ino));
-        match fs.inodes.classify_number(ino) {
+        match fs.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => fs.io.fsync(fh, datasync, |done| reply.answer(done)),
             NodeOrVirtualInode::Virtual(_) => reply.ok(),
         }
@@ -797,7 +805,7 @@ impl Filesystem for Dispatcher {
             return at_rest::reply_once_mount_is_idle(
                 &fs.store.watch,
                 &fs.store.keeper,
-                &fs.workers,
+                &fs.shared.workers,
                 &fs.publisher,
                 size,
                 reply,
@@ -878,7 +886,7 @@ impl Filesystem for Dispatcher {
             _ => RequestKind::Ioctl,
         };
         screen!(fs, req, reply, asked, RequestTarget::Inode(ino));
-        match fs.inodes.classify_number(ino) {
+        match fs.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Virtual(v) if v.is_control() && ioctl::is_removal_ioctl(cmd) => {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
@@ -959,7 +967,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin_untimed_request("poll");
         screen!(fs, req, reply, RequestKind::Poll, RequestTarget::Inode(ino));
-        match fs.inodes.classify_number(ino) {
+        match fs.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => reply.poll(events),
             NodeOrVirtualInode::Virtual(v) => {
                 fs.virtual_files.poll_virtual(fs.caller_outside_retry(req), v, fh, events, notifier, reply);
@@ -980,7 +988,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin_timed_request("fallocate", FuseOperation::Other, ino);
         let range = Allocation { mode: mode.bits(), offset, length };
         screen!(fs, req, reply, RequestKind::Fallocate, RequestTarget::Inode(ino));
-        match fs.inodes.classify_number(ino) {
+        match fs.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => {
                 fs.scheduler
                     .run_on_pool(&fs.io, PoolJobKind::Change, reply, move |io| io.fallocate(fh, range))
@@ -1000,7 +1008,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin_untimed_request("lseek");
         screen!(fs, req, reply, RequestKind::Lseek, RequestTarget::Inode(ino));
-        match fs.inodes.classify_number(ino) {
+        match fs.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => fs
                 .scheduler
                 .run_after_write_behind(&fs.io, fh, move |io| reply.answer(io.lseek(fh, offset, whence))),
@@ -1027,7 +1035,7 @@ impl Filesystem for Dispatcher {
             FileHandleOffset { fh: fh_in, offset: offset_in },
             FileHandleOffset { fh: fh_out, offset: offset_out },
         ];
-        match (fs.inodes.classify_number(ino_in), fs.inodes.classify_number(ino_out)) {
+        match (fs.shared.inodes.classify_number(ino_in), fs.shared.inodes.classify_number(ino_out)) {
             (NodeOrVirtualInode::Node(_), NodeOrVirtualInode::Node(_)) => {
                 fs.scheduler
                     .run_on_pool(&fs.io, PoolJobKind::Change, reply, move |io| io.copy_range(from, to, len))

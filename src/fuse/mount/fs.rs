@@ -23,17 +23,14 @@ use crate::fuse::locked_dirs::DirectoryLockRetryTracker;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::namespace::DirectoryEditor;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::PendingWriteTable;
-use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::opener::FileOpener;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::report_disk_errors_to;
 use crate::fuse::resolver::NameResolver;
 use crate::fuse::scheduler::RequestScheduler;
+use crate::fuse::shared::Shared;
 use crate::fuse::stand_in::StandInRequestFilter;
-use crate::fuse::takeover::gate::HandOverGate;
-use crate::fuse::takeover::held::RequestsHeldForNextDaemon;
 use crate::fuse::tickets::EstaleRetryTracker;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::Store;
@@ -63,21 +60,13 @@ pub(in crate::fuse) struct Fs {
     pub(crate) access: Arc<AccessControl>,
     pub(crate) view: Arc<NodeView>,
     pub(crate) lookups: Arc<LookupCounter>,
-    pub(crate) gate: Arc<HandOverGate>,
-    pub(crate) opens: Arc<OpenFileTable>,
-    pub(crate) workers: Arc<Workers>,
-    pub(crate) cache: Arc<KernelCache>,
-    pub(crate) inodes: Arc<InodeNumberMap>,
-    pub(crate) settings: Arc<MountSettings>,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) removals: Arc<Removals>,
     pub(crate) store: Arc<Store>,
 }
 
-tables!(Fs {
-    hand_over, event_loops, stand_in, opener, lender, revoker, virtual_files, scheduler, tickets, publisher,
-    gate, opens, workers, cache, inodes, store
-} except {
-    resolver, directory_editor, attribute_editor, closer, io, access, view, lookups, settings, removals
+tables!(Fs { event_loops, stand_in, opener, lender, revoker, virtual_files, publisher, shared, store } except {
+    hand_over, resolver, directory_editor, attribute_editor, closer, io, scheduler, tickets, access, view, lookups, removals
 });
 
 impl Fs {
@@ -98,67 +87,35 @@ impl Fs {
             lending_off_reason: None,
         });
         report_disk_errors_to(&store.disk_check);
-        let settings = Arc::new(settings.clone());
-        let cache = Arc::new(KernelCache::new(&store, &inodes));
-        let opens = Arc::new(OpenFileTable::new(inodes.daemon_sequence_number()));
-        let writes = Arc::new(PendingWriteTable::default());
-        let gate = Arc::new(HandOverGate::default());
-        let retries = Arc::new(EstaleRetryTable::default());
-        let locked = Arc::new(DirectoryLockRetryTracker::new());
-        let held = Arc::new(RequestsHeldForNextDaemon::default());
-        let lookups = LookupCounter::new(&store, &inodes, &cache, &workers, &gate);
-        let view =
-            NodeView::new(&store, &settings, &inodes, &cache, &opens, &writes, &retries, &locked, &lookups);
-        let access = AccessControl::new(&store, &settings, &inodes, &view);
-        let publisher = ValuePublisher::new(&store, &inodes, &cache, &workers, &opens, &writes, &gate);
-        let tickets =
-            EstaleRetryTracker::new(&inodes, &cache, &workers, &opens, &retries, &lookups, &view, &publisher);
-        let scheduler = RequestScheduler::new(
-            &store, &settings, &inodes, &cache, &workers, &opens, &writes, &gate, &retries, &locked, &view,
-            &publisher, &tickets,
-        );
-        let io = FileIo::new(&store, &workers, &opens, &writes, &view, &publisher, &scheduler);
-        let closer = FileCloser::new(&store, &cache, &workers, &opens, &publisher, &scheduler);
-        let virtual_files = VirtualFiles::new(
-            &store, &removals, &settings, &inodes, &cache, &workers, &opens, &gate, &view, &access,
-        );
-        let revoker = DescriptorRevoker::new(&store, &inodes, &opens, &lookups, &view, &cache);
-        let lender = RecordLender::new(
-            &store,
-            &settings,
-            &inodes,
-            &workers,
-            &opens,
-            &writes,
-            &gate,
-            &view,
-            &access,
-            &scheduler,
-            &virtual_files,
-            &revoker,
-        );
-        let attribute_editor = AttributeEditor::new(
-            &store,
-            &inodes,
-            &cache,
-            &opens,
-            &view,
-            &access,
-            &tickets,
-            &scheduler,
-            &virtual_files,
-        );
-        let directory_editor = DirectoryEditor::new(
-            &store, &inodes, &cache, &workers, &opens, &writes, &view, &access, &publisher, &scheduler,
-        );
+        let shared = Arc::new(Shared {
+            held: Default::default(),
+            locked: DirectoryLockRetryTracker::new(),
+            retries: Default::default(),
+            gate: Default::default(),
+            writes: Arc::default(),
+            opens: OpenFileTable::new(inodes.daemon_sequence_number()),
+            workers,
+            cache: Arc::new(KernelCache::new(&store, &inodes)),
+            inodes,
+            settings: settings.clone(),
+        });
+        let lookups = LookupCounter::new(&store, &shared);
+        let view = NodeView::new(&store, &shared, &lookups);
+        let access = AccessControl::new(&store, &shared, &view);
+        let publisher = ValuePublisher::new(&store, &shared);
+        let tickets = EstaleRetryTracker::new(&shared, &lookups, &view, &publisher);
+        let scheduler = RequestScheduler::new(&store, &shared, &view, &publisher, &tickets);
+        let io = FileIo::new(&store, &shared, &view, &publisher, &scheduler);
+        let closer = FileCloser::new(&store, &shared, &publisher, &scheduler);
+        let virtual_files = VirtualFiles::new(&store, &shared, &removals, &view, &access);
+        let revoker = DescriptorRevoker::new(&store, &shared, &lookups, &view);
+        let lender = RecordLender::new(&store, &shared, &view, &access, &scheduler, &virtual_files, &revoker);
+        let attribute_editor =
+            AttributeEditor::new(&store, &shared, &view, &access, &tickets, &scheduler, &virtual_files);
+        let directory_editor = DirectoryEditor::new(&store, &shared, &view, &access, &publisher, &scheduler);
         let resolver = NameResolver::new(
             &store,
-            &inodes,
-            &cache,
-            &workers,
-            &opens,
-            &writes,
-            &retries,
+            &shared,
             &lookups,
             &view,
             &access,
@@ -170,13 +127,7 @@ impl Fs {
         );
         let opener = FileOpener::new(
             &store,
-            &inodes,
-            &cache,
-            &workers,
-            &opens,
-            &writes,
-            &gate,
-            &retries,
+            &shared,
             &lookups,
             &view,
             &access,
@@ -188,23 +139,9 @@ impl Fs {
             &attribute_editor,
         );
         let stand_in =
-            store.base.disk.is_stand_in_store().then(|| {
-                StandInRequestFilter::new(&store, &settings, &inodes, &cache, &workers, &held, &access)
-            });
-        let event_loops = EventLoops::new(&workers, &opens, &gate);
-        let hand_over = HandOver::new(
-            &store,
-            &inodes,
-            &cache,
-            &workers,
-            &opens,
-            &gate,
-            &retries,
-            &held,
-            &virtual_files,
-            &lender,
-            &event_loops,
-        );
+            store.disk.is_stand_in_store().then(|| StandInRequestFilter::new(&store, &shared, &access));
+        let event_loops = EventLoops::new(&shared);
+        let hand_over = HandOver::new(&store, &shared, &virtual_files, &lender, &event_loops);
 
         Ok(Arc::new(Fs {
             idmap: IdmappedMountSupport::default(),
@@ -227,12 +164,7 @@ impl Fs {
             access,
             view,
             lookups,
-            gate,
-            opens,
-            workers,
-            cache,
-            inodes,
-            settings,
+            shared,
             removals,
             store,
         }))

@@ -67,7 +67,7 @@ impl Dispatcher {
     /// Begins a request that the metrics leave out. A test's fail point can block the request by its `handler` name.
     #[cfg_attr(not(feature = "failpoints"), expect(unused_variables))]
     pub(super) fn begin_untimed_request(&self, handler: &'static str) -> RequestGuard<'_> {
-        self.0.workers.begin_request();
+        self.0.shared.workers.begin_request();
         #[cfg(feature = "failpoints")]
         crate::step::block_on_test_fifo("request.begin", handler);
         RequestGuard { fs: &self.0, context: None, operation: FuseOperation::Other }
@@ -97,7 +97,7 @@ impl Drop for RequestGuard<'_> {
         use FuseOperation::{Create, Flush, Getattr, Getxattr, Lookup, Mkdir, Open, Release, Rename, Unlink};
         self.context = None;
         // These operations are steps of a put or a get, so the client's next request may follow at once.
-        self.fs.workers.end_request(matches!(
+        self.fs.shared.workers.end_request(matches!(
             self.operation,
             Lookup | Getattr | Getxattr | Mkdir | Open | Create | Flush | Release | Rename | Unlink
         ));
@@ -117,7 +117,7 @@ mod tests {
         let first = VirtualIno::directory(top.slot()).user_visible_inode_number();
         let by_key = (first..).map(VirtualIno::from_number).find(|it| it.is_by_key_directory()).unwrap();
         assert_eq!(
-            fs.access.tenant_number(fs.inodes.virtual_ino(by_key)),
+            fs.access.tenant_number(fs.shared.inodes.virtual_ino(by_key)),
             Some(fs.store.records.tenant_epoch_of(top).unwrap().number)
         );
     }

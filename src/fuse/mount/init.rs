@@ -40,12 +40,12 @@ impl Fs {
         }
         config.remove_capabilities(DECLINED_CAPABILITIES);
         // With `FUSE_POSIX_ACL`, the kernel checks permissions whatever the mount's options say.
-        let unwanted = self.settings.only_root_sees_it().then_some(InitFlags::FUSE_POSIX_ACL);
+        let unwanted = self.shared.settings.only_root_sees_it().then_some(InitFlags::FUSE_POSIX_ACL);
         for flag in WANTED_CAPABILITIES.into_iter().filter(|flag| Some(*flag) != unwanted) {
             if config.add_capabilities(flag).is_err() {
                 log::info!("this kernel does not offer {flag:?}");
             } else if flag == InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP {
-                self.cache.note_direct_io_mmap_supported();
+                self.shared.cache.note_direct_io_mmap_supported();
             }
         }
         self.idmap.negotiate(config);
@@ -53,7 +53,7 @@ impl Fs {
             log::info!("cannot raise the maximum size of a FUSE write; using the kernel's default");
         }
         let congested =
-            u16::try_from(BACKGROUND_REQUESTS_PER_THREAD * self.workers.tenant_concurrency().threads)
+            u16::try_from(BACKGROUND_REQUESTS_PER_THREAD * self.shared.workers.tenant_concurrency().threads)
                 .unwrap_or(u16::MAX);
         // No limit may delay a RELEASE, since the daemon waits for last closes. The congestion threshold still limits
         // read-ahead.
@@ -63,8 +63,8 @@ impl Fs {
         if !passthrough::is_offered(config) {
             kernel::mark_feature_missing(kernel::FuseKernelFeature::Passthrough);
         }
-        let offered = self.settings.passthrough != Passthrough::Off
-            && passthrough::negotiate(config, self.store.base.disk.may_be_on_stacked_filesystem());
-        self.opens.set_passthrough(offered);
+        let offered = self.shared.settings.passthrough != Passthrough::Off
+            && passthrough::negotiate(config, self.store.disk.may_be_on_stacked_filesystem());
+        self.shared.opens.set_passthrough(offered);
     }
 }

@@ -158,9 +158,7 @@ fn choose_event_loop_counts(
     wanted: Option<usize>,
 ) -> EventLoopCounts {
     let copies = match settings.passthrough {
-        Passthrough::Auto => {
-            !passthrough::probe_on_temporary_mount(store.path(), &store.base.disk, &store.writer)
-        }
+        Passthrough::Auto => !passthrough::probe_on_temporary_mount(store.path(), &store.disk, &store.writer),
         mode => mode == Passthrough::Off,
     };
     EventLoopCounts::new(wanted, std::thread::available_parallelism().map_or(1, usize::from), copies)
@@ -211,7 +209,7 @@ impl Mount {
     }
 
     pub(crate) fn tenants_file_applier(&self) -> TenantsFileApplier {
-        TenantsFileApplier::new(&self.fs.store, &self.fs.inodes, &self.fs.cache)
+        TenantsFileApplier::new(&self.fs.shared.cache)
     }
 
     /// Returns a function that reports the current facts about this mount, for the status.
@@ -286,7 +284,7 @@ impl Mount {
             Ok,
         );
         if let Ok(number) = number {
-            fs.cache.set_mount(mountpoint.to_owned(), number);
+            fs.shared.cache.set_mount(mountpoint.to_owned(), number);
         }
         if allows_idmap {
             fs.idmap.set_connection(number.map_err(|e| failed(e.into()))?);
@@ -306,28 +304,36 @@ impl Mount {
             mount.fs.opener.set_backing_id_registry(backings);
         }
         let first_backing_id = mount.probe_passthrough()?;
-        if !mount.fs.opens.is_passthrough_enabled() {
+        if !mount.fs.shared.opens.is_passthrough_enabled() {
             mount
                 .fs
+                .shared
                 .opens
                 .has_wide_window
                 .store(number.is_ok_and(read_window::widen_read_ahead_if_needed), Ordering::Relaxed);
         }
         mount.probe_notifications();
         if kernel::is_feature_missing(FuseKernelFeature::Epoch) {
-            mount.fs.inodes.journal_all_inodes();
+            mount.fs.shared.inodes.journal_all_inodes();
         }
-        mount.fs.cache.connect(&mount.session, Arc::clone(&device))?;
+        mount.fs.shared.cache.connect(&mount.session, Arc::clone(&device))?;
         let for_events = Invalidator::new(&mount.session);
-        if mount.fs.inodes.follows_another_daemon() {
-            inherited::start_invalidating_inherited_dirs(&mount.fs.cache, Invalidator::new(&mount.session))?;
+        if mount.fs.shared.inodes.follows_another_daemon() {
+            inherited::start_invalidating_inherited_dirs(
+                &mount.fs.shared.cache,
+                Invalidator::new(&mount.session),
+            )?;
             mount.fs.tickets.adopt_previous_daemons_retries();
             mount.fs.opener.adopt_earlier_daemons_open_inodes(mount.fs.stand_in.is_some())?;
         }
         if let Some((backings, first)) = mount.fs.opener.backing_id_registry().zip(first_backing_id) {
             backings.release_earlier_daemons_backing_files(first)?;
         }
-        store_events::start_forwarding_store_events(&mount.fs.cache, &mount.fs.workers, for_events)?;
+        store_events::start_forwarding_store_events(
+            &mount.fs.shared.cache,
+            &mount.fs.shared.workers,
+            for_events,
+        )?;
         stall!("mount.revoker");
         cut_off::register_revoker_with_store(&mount.fs.revoker, mountpoint, &device, identity);
         event_loops::start_checking_for_free_loop(
@@ -337,7 +343,7 @@ impl Mount {
             acl,
         );
         streams::subscribe_to_removal_results(&mount.fs.virtual_files);
-        boundary::register_removal_callbacks(&mount.fs.cache);
+        boundary::register_removal_callbacks(&mount.fs.shared.cache);
         unseen.map_or(Ok(()), |unseen| attach_or_replace_mount(unseen, mountpoint, replaced))?;
         Ok(mount)
     }
@@ -345,14 +351,14 @@ impl Mount {
     /// Tests passthrough with a file of this store. A failure turns it off, or is an error with `--passthrough on`.
     /// Returns this daemon's first backing ID.
     fn probe_passthrough(&self) -> Result<Option<u32>> {
-        let wanted = self.fs.settings.passthrough;
+        let wanted = self.fs.shared.settings.passthrough;
         if wanted == Passthrough::Off {
             log::info!(
                 "no kernel passthrough (--passthrough off): all reads and writes go through the daemon"
             );
             return Ok(None);
         }
-        let tried = if self.fs.opens.is_passthrough_enabled() {
+        let tried = if self.fs.shared.opens.is_passthrough_enabled() {
             let file = self.fs.store.writer.create_unlinked_probe_file()?;
             match self.fs.opener.backing_id_registry() {
                 Some(backings) => backings.probe_and_get_first_backing_id(&self.session, &file),
@@ -376,7 +382,7 @@ impl Mount {
                 log::info!(
                     "no kernel passthrough ({why}): all reads and writes go through the daemon, which is slower"
                 );
-                self.fs.opens.set_passthrough(false);
+                self.fs.shared.opens.set_passthrough(false);
                 Ok(None)
             }
         }
@@ -398,7 +404,7 @@ impl Mount {
             kernel::missing_fuse_features().into_iter().map(FuseKernelFeature::describe).collect();
         if !missing.is_empty() {
             let is_slower = kernel::is_feature_missing(FuseKernelFeature::Passthrough)
-                && self.fs.settings.passthrough != Passthrough::Off;
+                && self.fs.shared.settings.passthrough != Passthrough::Off;
             let level = if is_slower { log::Level::Warn } else { log::Level::Info };
             log::log!(level, "Linux {} lacks {}", kernel::release_name(), missing.join("; "));
         }
@@ -447,13 +453,13 @@ impl Mount {
             }
         }
         drop(over);
-        fs.cache.disconnect();
+        fs.shared.cache.disconnect();
         fs.publisher.settle_closed_values();
         fs.publisher.publish_all_deferred();
-        fs.workers.removal_wait_queue().close_and_drop_jobs();
+        fs.shared.workers.removal_wait_queue().close_and_drop_jobs();
         fs.virtual_files.end_waiters_at_unmount();
         fs.store.survivors.snapshot_open_files_at_mount_end();
-        fs.opens.discard_all_pending_writes();
+        fs.shared.opens.discard_all_pending_writes();
         end.over.lock().take().unwrap_or(Ok(()))
     }
 }

@@ -47,25 +47,25 @@ impl DirectoryEditor {
         let owner = self.access.permissions_for_new_node(who, at.dir, mode)?;
         let names = [&at];
         // The kernel's lock on the directory is not enough, since the ioctl that links a batch does not take it.
-        let _name = self.writes.lock_names(&names, None);
-        self.namespace.delete_entry_if_expired(at.dir, &at.name)?;
+        let _name = self.shared.writes.lock_names(&names, None);
+        self.store.namespace.delete_entry_if_expired(at.dir, &at.name)?;
         self.view.require_name_free(&at)?;
         let id = match what {
             EntryKindToCreate::Directory => self.access.make_dir(&owner, who.tid, &at)?,
             EntryKindToCreate::Symlink(target) => {
-                self.namespace.make_symlink(at.dir, &at.name, target, owner.owner)?
+                self.store.namespace.make_symlink(at.dir, &at.name, target, owner.owner)?
             }
             EntryKindToCreate::Node => {
                 let mut staged = owner.stage_value_with_acl(|owner| {
-                    self.writer.stage(at.dir, &at.name, RecordKind::File, owner)
+                    self.store.writer.stage(at.dir, &at.name, RecordKind::File, owner)
                 })?;
-                self.writer.publish(&mut staged, false)?;
+                self.store.writer.publish(&mut staged, false)?;
                 self.publisher.note_temp_file_created_without_open(&at);
                 staged.node()
             }
         };
-        self.cache.invalidate_listing(at.dir);
-        self.cache.uncount_negative_entry(at.dir, &at.name);
+        self.shared.cache.invalidate_listing(at.dir);
+        self.shared.cache.uncount_negative_entry(at.dir, &at.name);
         self.view
             .count_lookup_and_get_attr(who, id)
             .map_err(|_| Error::new(Kind::Stale, "it was removed as soon as it was made"))
@@ -77,10 +77,10 @@ impl DirectoryEditor {
         names: &'a [&'a EntryName],
         own: Option<NodeId>,
     ) -> LockedNamesGuard<'a, PendingWrite> {
-        let guard = self.writes.lock_names(names, own);
+        let guard = self.shared.writes.lock_names(names, own);
         names
             .iter()
-            .flat_map(|at| self.writes.staged_under_name(at.dir, &*at.name))
+            .flat_map(|at| self.shared.writes.staged_under_name(at.dir, &*at.name))
             .for_each(|writing| drop(writing.staged.lock()));
         guard
     }
@@ -90,20 +90,20 @@ impl DirectoryEditor {
         let ResolvedEntryName { at, by_key } = self.access.resolve_name_to_change(who, name)?;
         let names = [&at];
         let _name = self.lock_names_and_await_publications(&names, None);
-        let written = self.writes.staged_under_name(at.dir, &*at.name);
+        let written = self.shared.writes.staged_under_name(at.dir, &*at.name);
         // For a name in the directory `by-key`, the kernel checks the tenant directory's mode, not the real parent's.
         let is_unchecked =
-            by_key && !self.records.is_tenant_dir(self.tree.access_controlling_directory(at.dir));
+            by_key && !self.store.records.is_tenant_dir(self.store.tree.access_controlling_directory(at.dir));
         // Unlink the key before discarding the writes, so that a refusal leaves everything unchanged.
-        if let Some(id) = self.records.child(at.dir, &at.name) {
+        if let Some(id) = self.store.records.child(at.dir, &at.name) {
             if is_unchecked {
                 self.access.check_sticky(who, at.dir, self.view.attr_of(id, who)?.attr.uid)?;
             }
-            self.namespace.unlink(at.dir, &at.name)?;
-            self.opens.open_inode_of(id).inspect(|open| self.publisher.journal_inode_gone(open));
+            self.store.namespace.unlink(at.dir, &at.name)?;
+            self.shared.opens.open_inode_of(id).inspect(|open| self.publisher.journal_inode_gone(open));
             if by_key {
                 // The key was unlinked through `by-key`, so the kernel may still cache it under its ordinary path.
-                self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
+                self.shared.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
             }
         } else if written.iter().all(|writing| writing.visibility(who) == StagedFileVisibility::Hidden) {
             return Err(Error::no_key());
@@ -118,7 +118,8 @@ impl DirectoryEditor {
                 || writing.descends_from_opener(who);
             if is_known {
                 self.publisher.discard(writing);
-                self.opens
+                self.shared
+                    .opens
                     .open_inode_of(writing.node)
                     .inspect(|open| self.publisher.journal_inode_gone(open));
             } else {
@@ -126,20 +127,20 @@ impl DirectoryEditor {
             }
         }
         self.publisher.stop_tracking_temp_file(&at);
-        self.cache.invalidate_listing(at.dir);
+        self.shared.cache.invalidate_listing(at.dir);
         Ok(())
     }
 
     /// Serves RMDIR.
     pub(crate) fn rmdir(&self, name: &ParentInodeAndName) -> Result<()> {
         let at = self.access.resolve_name_refusing_by_key(name)?;
-        self.inodes.resolve_inherited_directory_name(at.dir, &at.name);
-        let id = self.records.child(at.dir, &at.name);
+        self.shared.inodes.resolve_inherited_directory_name(at.dir, &at.name);
+        let id = self.store.records.child(at.dir, &at.name);
         self.refuse_directory_with_staged_values(id)?;
-        self.namespace.remove_dir(at.dir, &at.name)?;
-        self.inodes.journal_deleted_nodes(id.as_slice());
-        self.cache.drop_state_of_deleted_nodes(id.as_slice());
-        self.cache.invalidate_listing(at.dir);
+        self.store.namespace.remove_dir(at.dir, &at.name)?;
+        self.shared.inodes.journal_deleted_nodes(id.as_slice());
+        self.shared.cache.drop_state_of_deleted_nodes(id.as_slice());
+        self.shared.cache.invalidate_listing(at.dir);
         Ok(())
     }
 
@@ -147,10 +148,11 @@ impl DirectoryEditor {
     pub(super) fn refuse_directory_with_staged_values(&self, dir: Option<NodeId>) -> Result<()> {
         // A published value no longer counts as staged, even if its close has not ended yet.
         if dir.is_some_and(|dir| {
-            self.writes
+            self.shared
+                .writes
                 .staged_under_name(dir, None)
                 .iter()
-                .any(|writing| self.tree.is_unpublished_value(writing.node))
+                .any(|writing| self.store.tree.is_unpublished_value(writing.node))
         }) {
             return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));
         }

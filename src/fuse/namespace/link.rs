@@ -18,7 +18,7 @@ use crate::store::NodeId;
 impl DirectoryEditor {
     /// The write of an inode that O_TMPFILE has made, and that was never linked.
     pub(super) fn tmpfile_write_awaiting_link(&self, id: NodeId) -> Option<Arc<PendingWrite>> {
-        let writing = self.opens.open_inode_of(id)?.writing.clone()?;
+        let writing = self.shared.opens.open_inode_of(id)?.writing.clone()?;
         (writing.state(|write| write.origin.is_some()) && !writing.integrity.is_published())
             .then_some(writing)
     }
@@ -32,12 +32,12 @@ impl DirectoryEditor {
         reply: ReplyEntry,
     ) {
         let who = locked.who;
-        let id = self.inodes.node_or_invalid_id(ino);
+        let id = self.shared.inodes.node_or_invalid_id(ino);
         let Some(writing) = self.tmpfile_write_awaiting_link(id) else {
             // Programs copy the file when a link into another directory gives EXDEV. Within one directory they expect no
             // EXDEV, and copy on EPERM (docs/clients.md names them).
-            return reply.error(match (self.inodes.node(ino), self.inodes.node(new.parent)) {
-                (Ok(id), Ok(dir)) if !self.tree.is_entry_of(id, dir) => fuser::Errno::EXDEV,
+            return reply.error(match (self.shared.inodes.node(ino), self.shared.inodes.node(new.parent)) {
+                (Ok(id), Ok(dir)) if !self.store.tree.is_entry_of(id, dir) => fuser::Errno::EXDEV,
                 _ => fuser::Errno::EPERM,
             });
         };
@@ -61,8 +61,8 @@ impl DirectoryEditor {
         writing.integrity.require_no_data_lost()?;
         let _open = self.publisher.count_inode_open(writing.node, None).map_err(|_| gone())?;
         let names = [to];
-        let _name = self.writes.lock_names(&names, Some(writing.node));
-        self.namespace.delete_entry_if_expired(to.dir, &to.name)?;
+        let _name = self.shared.writes.lock_names(&names, Some(writing.node));
+        self.store.namespace.delete_entry_if_expired(to.dir, &to.name)?;
         self.view.require_name_free(to)?;
         if writing.apply_event(WriteEvent::LinkBegun(to.clone())) == WriteAction::Refuse {
             return Err(gone());
@@ -70,7 +70,7 @@ impl DirectoryEditor {
         let linked = self.publish_tmpfile_under_name(who, writing, to);
         if linked.is_ok() {
             self.publisher.note_temp_name_has_whole_file(to);
-            self.cache.uncount_negative_entry(to.dir, &to.name);
+            self.shared.cache.uncount_negative_entry(to.dir, &to.name);
         }
         if writing.apply_event(WriteEvent::LinkEnded) == WriteAction::Finish {
             self.publisher.clean_up_after_last_close(writing, None, self.publisher.publish(writing, false));
@@ -80,14 +80,14 @@ impl DirectoryEditor {
     }
 
     fn publish_tmpfile_under_name(&self, who: Caller, writing: &PendingWrite, to: &EntryName) -> Result<()> {
-        let client = self.opens.processes.opener_for_eviction_order(who);
-        self.writer.name_unnamed_value(&mut writing.staged.lock(), to.dir, &to.name, client)?;
+        let client = self.shared.opens.processes.opener_for_eviction_order(who);
+        self.store.writer.name_unnamed_value(&mut writing.staged.lock(), to.dir, &to.name, client)?;
         // The stale entry that `publish` returns is ignored, since the caller tells the kernel of the new entry.
         if let Err(e) = self.publisher.publish(writing, true) {
-            self.writer.remove_staged_name(&writing.staged.lock());
+            self.store.writer.remove_staged_name(&writing.staged.lock());
             // If the value is published, only its sync has failed, yet the kernel takes the name to be still free.
             let stale = writing.integrity.is_published().then(|| to.clone());
-            self.cache.run_after_entry_invalidated(stale, || ());
+            self.shared.cache.run_after_entry_invalidated(stale, || ());
             return Err(e);
         }
         writing.integrity.require_no_data_lost()?;

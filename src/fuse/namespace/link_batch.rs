@@ -65,14 +65,18 @@ impl DirectoryEditor {
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
             // Invalidate a name after EEXIST too: the caller looks it up next, and the kernel may have cached a miss.
             let has_value = |name| {
-                editor.records.child(call.dir, name).is_some_and(|id| !editor.records.is_directory(id))
+                editor
+                    .store
+                    .records
+                    .child(call.dir, name)
+                    .is_some_and(|id| !editor.store.records.is_directory(id))
             };
             let names = links.iter().zip(errors.iter());
             let names = names
                 .filter(|(link, error)| **error == 0 || **error == libc::EEXIST && has_value(&link.name));
             let names = names.map(|(link, _)| EntryName::new(call.dir, &*link.name)).collect();
             let answer = call.batch.encode_reply(&errors);
-            editor.cache.reply_after_invalidations(
+            editor.shared.cache.reply_after_invalidations(
                 &call.through.tenant_epoch,
                 names,
                 Box::new(move || reply.answer(Ok(answer))),
@@ -86,12 +90,12 @@ impl DirectoryEditor {
         fh: FileHandle,
         argument: &[u8],
     ) -> Result<BatchLinkIoctlCall> {
-        let through = self.opens.require_handle(fh)?.open.writing.clone();
+        let through = self.shared.opens.require_handle(fh)?.open.writing.clone();
         let origin = through.as_ref().and_then(|writing| writing.state(|write| write.origin));
         let not_unnamed = || Error::new(Kind::Io(libc::ENOTTY), "the file is not from O_TMPFILE");
         let (through, origin) = through.zip(origin).ok_or_else(not_unnamed)?;
         let batch = LinkBatch::parse(argument)?;
-        let process = self.opens.processes.verified_process(who);
+        let process = self.shared.opens.processes.verified_process(who);
         let longest_name = longest_fuse_name();
         Ok(BatchLinkIoctlCall {
             who,
@@ -129,7 +133,7 @@ impl DirectoryEditor {
             let editor = Arc::clone(self);
             let call = Arc::downgrade(call);
             // Ignore errors of the preparation: the link itself will run into them again, and report them.
-            self.workers.run(move || {
+            self.shared.workers.run(move || {
                 drop(call.upgrade().map(|call| editor.prepare_link(&call, &call.batch.links[place])))
             });
         }
@@ -140,7 +144,7 @@ impl DirectoryEditor {
         writing.wait_for_acknowledged_writes();
         // If the staged value is locked, another thread has begun to link it, so there is nothing left to prepare.
         let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
-        self.writer.prepare_to_link_tmpfile(&mut staged, call.dir, &link.name)
+        self.store.writer.prepare_to_link_tmpfile(&mut staged, call.dir, &link.name)
     }
 
     fn link_one(&self, call: &BatchLinkIoctlCall, link: &TmpfileLink) -> Result<()> {
@@ -155,20 +159,20 @@ impl DirectoryEditor {
         TmpfileLink { inode, name }: &TmpfileLink,
     ) -> Result<Arc<PendingWrite>> {
         let writing = self
-            .tmpfile_write_awaiting_link(self.inodes.node(INodeNo(*inode))?)
+            .tmpfile_write_awaiting_link(self.shared.inodes.node(INodeNo(*inode))?)
             .ok_or_else(not_callers_tmpfile_error)?;
         let origin = call.through.state(|write| write.origin);
         if !writing.state(|write| rules::may_link_tmpfile_by_ioctl(write, origin, call.process)) {
             return Err(not_callers_tmpfile_error());
         }
-        self.tree.require_epoch(&writing.tenant_epoch, call.batch.epoch)?;
+        self.store.tree.require_epoch(&writing.tenant_epoch, call.batch.epoch)?;
         if matches!(&**name, b"" | b"." | b"..") || name.contains(&b'/') {
             return Err(Error::new(Kind::Invalid, "that is not the name of a file"));
         }
         if name.len() > call.longest_name {
             return Err(Error::new(Kind::NameTooLong, "the kernel passes on no name of that length"));
         }
-        self.inodes.refuse_reserved_name(call.dir, name)?;
+        self.shared.inodes.refuse_reserved_name(call.dir, name)?;
         Ok(writing)
     }
 }

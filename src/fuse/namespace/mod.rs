@@ -1,5 +1,4 @@
-//! `DirectoryEditor` makes, links, renames and removes the entries of directories. It owns no state, and may call the
-//! components `RequestScheduler`, `ValuePublisher`, `AccessControl` and `NodeView`.
+//! `DirectoryEditor` makes, links, renames and removes the entries of directories. It owns no state.
 
 pub(super) mod dirs;
 mod link;
@@ -9,19 +8,12 @@ mod rename;
 use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
-use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::PendingWriteTable;
-use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
-use crate::store::namespace::NamespaceEditor;
-use crate::store::records::Records;
-use crate::store::tree::KeyTree;
-use crate::store::writing::ValueWriter;
-use crate::workers::Workers;
+use crate::fuse::shared::Shared;
+use crate::store::Store;
 
 /// Serves the requests that change names, except CREATE.
 pub(super) struct DirectoryEditor {
@@ -29,15 +21,8 @@ pub(super) struct DirectoryEditor {
     publisher: Arc<ValuePublisher>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
-    writes: Arc<PendingWriteTable>,
-    opens: Arc<OpenFileTable>,
-    workers: Arc<Workers>,
-    cache: Arc<KernelCache>,
-    inodes: Arc<InodeNumberMap>,
-    namespace: Arc<NamespaceEditor>,
-    writer: Arc<ValueWriter>,
-    tree: Arc<KeyTree>,
-    records: Arc<Records>,
+    shared: Arc<Shared>,
+    store: Arc<Store>,
 }
 
 impl Scheduled for DirectoryEditor {
@@ -47,15 +32,9 @@ impl Scheduled for DirectoryEditor {
 }
 
 impl DirectoryEditor {
-    #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &crate::store::Store,
-        inodes: &Arc<InodeNumberMap>,
-        cache: &Arc<KernelCache>,
-        workers: &Arc<Workers>,
-        opens: &Arc<OpenFileTable>,
-        writes: &Arc<PendingWriteTable>,
+        store: &Arc<Store>,
+        shared: &Arc<Shared>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
         publisher: &Arc<ValuePublisher>,
@@ -66,15 +45,8 @@ impl DirectoryEditor {
             publisher: Arc::clone(publisher),
             access: Arc::clone(access),
             view: Arc::clone(view),
-            writes: Arc::clone(writes),
-            opens: Arc::clone(opens),
-            workers: Arc::clone(workers),
-            cache: Arc::clone(cache),
-            inodes: Arc::clone(inodes),
-            namespace: Arc::clone(&store.namespace),
-            writer: Arc::clone(&store.writer),
-            tree: Arc::clone(&store.tree),
-            records: Arc::clone(&store.records),
+            shared: Arc::clone(shared),
+            store: Arc::clone(store),
         })
     }
 }

@@ -79,7 +79,11 @@ impl DirectoryEditor {
         let from = self.access.resolve_name_to_change(who, old)?;
         let to = self.access.resolve_name_to_change(who, new)?;
         let without_copy = |e| {
-            self.namespace.forbid_copy_of_protected((from.at.dir, &from.at.name), (to.at.dir, &to.at.name), e)
+            self.store.namespace.forbid_copy_of_protected(
+                (from.at.dir, &from.at.name),
+                (to.at.dir, &to.at.name),
+                e,
+            )
         };
         self.access.check_rename_through_by_key(&from, &to).map_err(without_copy)?;
         let how = match flags {
@@ -88,22 +92,23 @@ impl DirectoryEditor {
             _ if flags.is_empty() => RenameHow::Replace,
             _ => return Err(Error::new(Kind::Invalid, "these rename flags are not supported")),
         };
-        let replaced = self.records.child(to.at.dir, &to.at.name).filter(|_| how == RenameHow::Replace);
+        let replaced = self.store.records.child(to.at.dir, &to.at.name).filter(|_| how == RenameHow::Replace);
         self.rename_entry(who, EntryRename { from: &from.at, to: &to.at, how }).map_err(without_copy)?;
         replaced
-            .and_then(|id| self.opens.open_inode_of(id))
+            .and_then(|id| self.shared.opens.open_inode_of(id))
             .inspect(|open| self.publisher.journal_inode_gone(open));
         self.publisher.journal_inodes_renamed_to(&to.at);
         if how == RenameHow::Exchange {
             self.publisher.journal_inodes_renamed_to(&from.at);
         }
-        self.cache.uncount_negative_entry(to.at.dir, &to.at.name);
+        self.shared.cache.uncount_negative_entry(to.at.dir, &to.at.name);
         // Invalidate a moved entry if it may be that of a replaced value, or is in `by-key`, where none may be cached.
         let is_stale = [&from, &to].iter().any(|named| {
-            named.by_key || self.cache.is_entry_invalidation_queued(named.at.dir, &named.at.name)
+            named.by_key || self.shared.cache.is_entry_invalidation_queued(named.at.dir, &named.at.name)
         });
         let exchanged =
-            matches!(self.inodes.classify_number(old.parent), NodeOrVirtualInode::Virtual(_)).then_some(old);
+            matches!(self.shared.inodes.classify_number(old.parent), NodeOrVirtualInode::Virtual(_))
+                .then_some(old);
         let moved = exchanged.into_iter().chain([new]).filter(|_| is_stale);
         Ok(moved
             .map(|at| Invalidation::Entry { parent: at.parent, name: at.name.clone(), then: None })
@@ -116,24 +121,24 @@ impl DirectoryEditor {
         moved: Vec<Invalidation>,
         deferred: Option<&PendingWrite>,
     ) {
-        moved.into_iter().for_each(|entry| self.cache.queue_awaited_invalidation(entry));
+        moved.into_iter().for_each(|entry| self.shared.cache.queue_awaited_invalidation(entry));
         deferred.inspect(|writing| self.publisher.finish_postponed_release(writing));
     }
 
     fn rename_entry(&self, who: Caller, change: EntryRename) -> Result<()> {
         let EntryRename { from, to, how } = change;
         let names = [change.from, change.to];
-        self.namespace.delete_entry_if_expired(to.dir, &to.name)?;
+        self.store.namespace.delete_entry_if_expired(to.dir, &to.name)?;
         // This includes writes that a removal has cancelled, so that their writer gets ESTALE.
-        let mut staged = self.writes.staged_writes_at(from.dir, Some(&from.name)).into_iter();
+        let mut staged = self.shared.writes.staged_writes_at(from.dir, Some(&from.name)).into_iter();
         let mut own = staged.rfind(|writing| self.would_rename_publish_write(who, writing, how));
         if own.as_ref().is_some_and(|writing| !writing.state(WriteState::is_closed_awaiting_rename)) {
             require_blocking_allowed("a publication by rename")?;
         }
         stall!("rename.chosen");
         let _names = self.lock_names_and_await_publications(&names, own.as_ref().map(|writing| writing.node));
-        let mut source = self.records.child(from.dir, &from.name);
-        let target = self.records.child(to.dir, &to.name);
+        let mut source = self.store.records.child(from.dir, &from.name);
+        let target = self.store.records.child(to.dir, &to.name);
         if source.is_some() {
             // If a removal has cancelled the caller's closed temporary file, the name belongs to the newer value.
             // The timer may have discarded that file by now.
@@ -147,15 +152,15 @@ impl DirectoryEditor {
             self.access.check_sticky_for_staged_files(
                 who,
                 to.dir,
-                &self.writes.writes_creating_new_key(to.dir, &*to.name),
+                &self.shared.writes.writes_creating_new_key(to.dir, &*to.name),
             )?;
         }
-        let is_directory = source.is_some_and(|id| self.records.is_directory(id));
+        let is_directory = source.is_some_and(|id| self.store.records.is_directory(id));
         if how == RenameHow::NoReplace {
             self.view.require_name_free(to)?;
         } else if how == RenameHow::Replace
             && is_directory
-            && !self.writes.staged_under_name(to.dir, &*to.name).is_empty()
+            && !self.shared.writes.staged_under_name(to.dir, &*to.name).is_empty()
         {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }
@@ -165,9 +170,9 @@ impl DirectoryEditor {
         }
         if let Some(overwrite) = own.take_if(|writing| !writing.is_for_new_key()) {
             // Publish the caller's overwrite first, since the kernel is about to move the old inode's entry.
-            self.cache.run_after_entry_invalidated(self.publisher.publish(&overwrite, true)?, || ());
-            source.inspect(|old| self.cache.invalidate_attributes(*old));
-            source = self.records.child(from.dir, &from.name);
+            self.shared.cache.run_after_entry_invalidated(self.publisher.publish(&overwrite, true)?, || ());
+            source.inspect(|old| self.shared.cache.invalidate_attributes(*old));
+            source = self.store.records.child(from.dir, &from.name);
         }
         let Some(id) = source else {
             return self.publish_staged_under_new_name(who, &own.ok_or_else(Error::no_key)?, change);
@@ -177,12 +182,12 @@ impl DirectoryEditor {
             step!("rename.unnoted");
             Ok(())
         };
-        self.inodes.rename_with_unfinished_puts(id, to, || {
+        self.shared.inodes.rename_with_unfinished_puts(id, to, || {
             match target.filter(|_| how == RenameHow::Exchange) {
-                Some(other) => self.inodes.rename_with_unfinished_puts(other, from, || {
-                    self.inodes.exchange_with_journal([id, other], rename)
+                Some(other) => self.shared.inodes.rename_with_unfinished_puts(other, from, || {
+                    self.shared.inodes.exchange_with_journal([id, other], rename)
                 }),
-                None => self.inodes.rename_with_journal(id, to, rename),
+                None => self.shared.inodes.rename_with_journal(id, to, rename),
             }
         })?;
         self.update_pending_writes_after_rename(change);
@@ -191,8 +196,8 @@ impl DirectoryEditor {
         }
         // If another process had published a value under the old name, the caller's staged value now replaces it.
         own.map(|writing| self.publisher.publish(&writing, true)).transpose()?;
-        self.cache.invalidate_listing(from.dir);
-        self.cache.invalidate_listing(to.dir);
+        self.shared.cache.invalidate_listing(from.dir);
+        self.shared.cache.invalidate_listing(to.dir);
         step!("rename.answer");
         Ok(())
     }
@@ -203,15 +208,15 @@ impl DirectoryEditor {
                 || writing.state(WriteState::shows_name_while_held);
         };
         let is_lock_file = writing.is_empty()
-            && self.tree.attr(old).is_ok_and(|old| old.is_none_or(|old| old.attr.size_bytes == 0));
+            && self.store.tree.attr(old).is_ok_and(|old| old.is_none_or(|old| old.attr.size_bytes == 0));
         let who = writing.callers_relation_to_openers(who);
         how != RenameHow::Exchange
             && writing.state(|write| rules::rename_publishes_overwrite(write, who, is_lock_file))
     }
 
     fn rename_key(&self, who: Caller, EntryRename { from, to, how }: EntryRename) -> Result<()> {
-        let opener = self.opens.processes.opener_for_eviction_order(who);
-        let renamed = self.namespace.rename((from.dir, &from.name), (to.dir, &to.name), how, opener);
+        let opener = self.shared.opens.processes.opener_for_eviction_order(who);
+        let renamed = self.store.namespace.rename((from.dir, &from.name), (to.dir, &to.name), how, opener);
         // `Locked` means an open writer prevents a rename by copying. RELEASE may lag behind close(2), so allow a retry.
         renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.marked_as_retryable() } else { e })
     }
@@ -229,7 +234,7 @@ impl DirectoryEditor {
             return Err(Error::new(Kind::Invalid, "a value that is still being written cannot be exchanged"));
         }
         self.set_name_of_staged_write(writing, change.to)?;
-        writing.staged.lock().mark_as_renamed_by(self.opens.processes.opener_for_eviction_order(who));
+        writing.staged.lock().mark_as_renamed_by(self.shared.opens.processes.opener_for_eviction_order(who));
         // The kernel moves the entry itself, so the stale entry that `publish` returns is ignored.
         match self.publisher.publish(writing, true) {
             Ok(_) => {}
@@ -237,18 +242,18 @@ impl DirectoryEditor {
             // The request runs again, and must find the value under its old name.
             Err(e) => {
                 self.set_name_of_staged_write(writing, change.from)?;
-                if self.records.child(change.to.dir, &change.to.name) != Some(writing.node) {
+                if self.store.records.child(change.to.dir, &change.to.name) != Some(writing.node) {
                     return Err(e);
                 }
             }
         }
-        if self.records.child(change.from.dir, &change.from.name) == Some(writing.node) {
+        if self.store.records.child(change.from.dir, &change.from.name) == Some(writing.node) {
             // Another thread's close has published the value under its old name meanwhile, so rename that key.
             self.rename_key(who, change)?;
         }
         // No key was renamed, so the store has not moved the name's other writers.
-        for other in self.writes.staged_under_name(change.from.dir, &*change.from.name) {
-            self.writer.move_staged_to_entry(&other.staged.lock(), change.to.dir, &change.to.name)?;
+        for other in self.shared.writes.staged_under_name(change.from.dir, &*change.from.name) {
+            self.store.writer.move_staged_to_entry(&other.staged.lock(), change.to.dir, &change.to.name)?;
         }
         self.update_pending_writes_after_rename(change);
         self.update_temp_files_after_rename(change);
@@ -265,15 +270,15 @@ impl DirectoryEditor {
     }
 
     fn set_name_of_staged_write(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {
-        self.writer.move_staged_to_entry(&writing.staged.lock(), to.dir, &to.name)?;
+        self.store.writer.move_staged_to_entry(&writing.staged.lock(), to.dir, &to.name)?;
         writing.apply_event(WriteEvent::Renamed(to.clone()));
         Ok(())
     }
 
     /// Notes that the writes for a renamed key have followed it, and discards those for the key that it has replaced.
     fn update_pending_writes_after_rename(&self, EntryRename { from, to, how }: EntryRename) {
-        let moved = self.writes.staged_under_name(from.dir, &*from.name);
-        for writing in self.writes.staged_under_name(to.dir, &*to.name) {
+        let moved = self.shared.writes.staged_under_name(from.dir, &*from.name);
+        for writing in self.shared.writes.staged_under_name(to.dir, &*to.name) {
             if how == RenameHow::Exchange {
                 writing.apply_event(WriteEvent::Renamed(from.clone()));
             } else {

@@ -24,58 +24,63 @@ use crate::store::{NodeAttr, NodeId};
 impl NodeView {
     /// The attributes of a node as the caller sees them, and how long the kernel may cache them.
     pub(crate) fn attr_of(&self, id: NodeId, who: Caller) -> Result<AttrWithTtl> {
-        if let Some(open) = self.opens.open_inode_of(id) {
+        if let Some(open) = self.shared.opens.open_inode_of(id) {
             let Some(own) = self.callers_overwrite_on_old_inode(who, &open) else {
                 return self.attr_of_open_inode(&open);
             };
             if !own.state(|write| write.is_read_write) && self.stat_open_value(&open)?.size_bytes > 0 {
                 // The kernel must not cache the overwrite's length, since readers need the old value's. See `attr_of_open_inode`.
-                self.cache.invalidate_attributes(id);
+                self.shared.cache.invalidate_attributes(id);
             }
             return self.attr_of_pending_write(id, &own);
         }
         // The end of a removal may bring directories back. Check this first, since the removal may end at any moment.
-        let may_change = self.cache.is_being_removed(id);
-        if let Some(attr) = self.tree.attr(id)? {
+        let may_change = self.shared.cache.is_being_removed(id);
+        if let Some(attr) = self.store.tree.attr(id)? {
             let ttl = if may_change { ZERO_TTL } else { self.cache_ttl(id) };
             return Ok(AttrWithTtl { attr: self.file_attr(id, &attr), ttl });
         }
-        let lost = match (self.opens.open_inode_of(id), self.retries.valid_value_kept_open(who, id)) {
-            // Give ENOENT, not ESTALE: the kernel does not look a removed working directory up again.
-            _ if self.records.is_directory(id) => {
-                return Err(Error::new(Kind::NotFound, "no such directory any more"));
-            }
-            // The inode was opened just before it lost its key. Another value's length would cut or pad its page cache.
-            (Some(open), _) => return self.attr_of_open_inode(&open),
-            (None, Some(kept_open)) => {
-                NodeAttr { kind: kept_open.kind, attr: os::stat(&*kept_open.file)?, links: 1 }
-            }
-            (None, None) => {
-                let successor = self.tree.replacing_node_of_same_kind(id).ok_or_else(Error::stale_inode)?;
-                self.tree.attr(successor)?.ok_or_else(Error::retryable_after_lost_race)?
-            }
-        };
+        let lost =
+            match (self.shared.opens.open_inode_of(id), self.shared.retries.valid_value_kept_open(who, id)) {
+                // Give ENOENT, not ESTALE: the kernel does not look a removed working directory up again.
+                _ if self.store.records.is_directory(id) => {
+                    return Err(Error::new(Kind::NotFound, "no such directory any more"));
+                }
+                // The inode was opened just before it lost its key. Another value's length would cut or pad its page cache.
+                (Some(open), _) => return self.attr_of_open_inode(&open),
+                (None, Some(kept_open)) => {
+                    NodeAttr { kind: kept_open.kind, attr: os::stat(&*kept_open.file)?, links: 1 }
+                }
+                (None, None) => {
+                    let successor =
+                        self.store.tree.replacing_node_of_same_kind(id).ok_or_else(Error::stale_inode)?;
+                    self.store.tree.attr(successor)?.ok_or_else(Error::retryable_after_lost_race)?
+                }
+            };
         Ok(AttrWithTtl::uncached(self.file_attr(id, &lost)))
     }
 
     /// The new value that the caller writes through the old value's inode, until its last close. While the inode still has
     /// its key, only a staged value counts.
     fn callers_overwrite_on_old_inode(&self, who: Caller, open: &OpenInode) -> Option<Arc<PendingWrite>> {
-        self.writes.overwrites_of(open.node, WriteState::uses_old_values_inode).into_iter().rfind(|writing| {
-            let process = self.opens.processes.verified_process(who);
-            let is_named = self.tree.is_visible_or_staged_in_directory(open.node);
-            writing.state(|write| {
-                let is_writer = write.is_opener(process) || process.is_among(&write.inheriting_writers);
-                is_writer && (write.is_staged() || write.is_open() && !is_named)
-            })
-        })
+        self.shared.writes.overwrites_of(open.node, WriteState::uses_old_values_inode).into_iter().rfind(
+            |writing| {
+                let process = self.shared.opens.processes.verified_process(who);
+                let is_named = self.store.tree.is_visible_or_staged_in_directory(open.node);
+                writing.state(|write| {
+                    let is_writer = write.is_opener(process) || process.is_among(&write.inheriting_writers);
+                    is_writer && (write.is_staged() || write.is_open() && !is_named)
+                })
+            },
+        )
     }
 
     /// The open overwrite that shares the inode of an empty value. The inode must keep that writer's length in the kernel:
     /// a shorter one would drop the pages that it has changed through mmap.
     fn overwrite_sharing_empty_inode(&self, id: NodeId, size_bytes: u64) -> Option<Arc<PendingWrite>> {
-        (size_bytes == 0 && self.cache.supports_direct_io_mmap())
-            .then(|| self.writes.overwrites_of(id, |w| w.uses_old_values_inode() && w.is_open()).pop())?
+        (size_bytes == 0 && self.shared.cache.supports_direct_io_mmap()).then(|| {
+            self.shared.writes.overwrites_of(id, |w| w.uses_old_values_inode() && w.is_open()).pop()
+        })?
     }
 
     /// Attributes for a SETATTR or CREATE reply, which the kernel always applies to its inode but returns to no program.
@@ -87,6 +92,7 @@ impl NodeView {
         is_resized: bool,
     ) -> FileAttr {
         let read = self
+            .shared
             .opens
             .open_inode_of(id)
             .filter(|open| open.has_readers())
@@ -120,7 +126,7 @@ impl NodeView {
         let attr = self.value_attr(
             id,
             writing.file.attr_without_waiting()?,
-            self.tree.is_visible_or_staged_in_directory(writing.node),
+            self.store.tree.is_visible_or_staged_in_directory(writing.node),
         );
         Ok(AttrWithTtl::uncached(attr))
     }
@@ -130,13 +136,20 @@ impl NodeView {
         let attr = self.stat_open_value(open)?;
         if self.overwrite_sharing_empty_inode(open.node, attr.size_bytes).is_some() {
             // After this invalidation the kernel still passes the answer to the caller, but does not apply it to the inode.
-            self.cache.invalidate_attributes(open.node);
+            self.shared.cache.invalidate_attributes(open.node);
         }
-        let is_overwritten =
-            !self.writes.overwrites_of(open.node, |w| w.is_staged() || w.uses_old_values_inode()).is_empty();
+        let is_overwritten = !self
+            .shared
+            .writes
+            .overwrites_of(open.node, |w| w.is_staged() || w.uses_old_values_inode())
+            .is_empty();
         let ttl = if open.has_writers() || is_overwritten { ZERO_TTL } else { self.cache_ttl(open.node) };
         Ok(AttrWithTtl {
-            attr: self.value_attr(open.node, attr, self.tree.is_visible_or_staged_in_directory(open.node)),
+            attr: self.value_attr(
+                open.node,
+                attr,
+                self.store.tree.is_visible_or_staged_in_directory(open.node),
+            ),
             ttl,
         })
     }
@@ -147,28 +160,31 @@ impl NodeView {
 
     /// Whether a directory was listed while a key is being created in it.
     pub(crate) fn is_listed_during_create(&self, dir: NodeId) -> bool {
-        self.cache.is_listed_during_create(dir, || !self.writes.writes_creating_new_key(dir, None).is_empty())
+        self.shared.cache.is_listed_during_create(dir, || {
+            !self.shared.writes.writes_creating_new_key(dir, None).is_empty()
+        })
     }
 
     /// How long the kernel may cache a node, which is never past the node's expiry.
     fn cache_ttl(&self, id: NodeId) -> Duration {
         if self.is_stand_in
             || self.is_listed_during_create(id)
-            || self.locked.expects_retry_in(&self.inodes, id)
+            || self.shared.locked.expects_retry_in(&self.shared.inodes, id)
         {
             return ZERO_TTL;
         }
         let longest = ttl_if_kernel_can_invalidate(FuseKernelFeature::Invalidation);
-        self.lifetimes
+        self.store
+            .lifetimes
             .time_until_expiry(id)
             .map_or(longest, |left| left.saturating_sub(KERNEL_CLOCK_GRANULARITY).min(longest))
     }
 
     pub(crate) fn file_attr(&self, id: NodeId, node: &NodeAttr) -> FileAttr {
         let kind = fuse_file_type_of(node.kind);
-        let mut attr = fuse_attr_without_overrides(self.inodes.number(id), kind, &node.attr);
+        let mut attr = fuse_attr_without_overrides(self.shared.inodes.number(id), kind, &node.attr);
         attr.nlink = node.links;
-        let s = &self.settings;
+        let s = &self.shared.settings;
         attr.uid = s.uid.unwrap_or(attr.uid);
         attr.gid = s.gid.unwrap_or(attr.gid);
         let forced = match kind {
@@ -201,9 +217,10 @@ impl NodeView {
         open: &'a OpenInode,
     ) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
-            && !self.records.is_in_legacy_directory(open.node)
-            && self.tree.is_visible_or_staged_in_directory(open.node)
-            && let Some(value) = self.reader.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
+            && !self.store.records.is_in_legacy_directory(open.node)
+            && self.store.tree.is_visible_or_staged_in_directory(open.node)
+            && let Some(value) =
+                self.store.reader.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
         {
             open.moved.get_or_init(|| Arc::new(value.file));
         }
@@ -212,10 +229,10 @@ impl NodeView {
 
     /// Invalidates the new inode of an overwritten key, after its writer has changed the value through the old inode.
     pub(crate) fn invalidate_new_inode(&self, writing: &PendingWrite) {
-        self.cache.invalidate_attributes(writing.node);
+        self.shared.cache.invalidate_attributes(writing.node);
         // Only queue this invalidation: the kernel holds the writer's inode lock, which earlier invalidations may need.
-        let ino = self.inodes.number(writing.node);
-        self.cache.queue_awaited_invalidation(Invalidation::Inode { ino });
+        let ino = self.shared.inodes.number(writing.node);
+        self.shared.cache.queue_awaited_invalidation(Invalidation::Inode { ino });
     }
 
     pub(crate) fn count_lookup_and_get_staged_attr(&self, writing: &PendingWrite) -> Result<AttrWithTtl> {
@@ -226,7 +243,7 @@ impl NodeView {
     pub(crate) fn count_lookup_and_get_attr(&self, who: Caller, id: NodeId) -> Result<AttrWithTtl> {
         let found = self.lookups.with_raised_count(id, || self.attr_of(id, who))?;
         if found.attr.kind == FileType::Directory {
-            self.inodes.journal_directory_for_kernel(id);
+            self.shared.inodes.journal_directory_for_kernel(id);
         }
         Ok(found)
     }

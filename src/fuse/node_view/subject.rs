@@ -66,17 +66,18 @@ impl RequestTargetFile {
 impl NodeView {
     /// A node's directory and name, or the last ones that it had.
     pub(crate) fn current_or_last_name(&self, id: NodeId) -> Option<EntryName> {
-        self.records.last_parent_and_name(id).ok().map(|(dir, name)| EntryName { dir, name })
+        self.store.records.last_parent_and_name(id).ok().map(|(dir, name)| EntryName { dir, name })
     }
 
     /// The staged write that this caller's requests on inode `id` apply to: its own overwrite, or the inode's new value.
     pub(crate) fn staged_write_seen_by_caller(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
         // A write's state lags behind its publication. Meanwhile the value has its key, and may be overwritten already.
         let is_linked =
-            |w: &PendingWrite| w.integrity.is_published() && !self.tree.is_unpublished_value(w.node);
+            |w: &PendingWrite| w.integrity.is_published() && !self.store.tree.is_unpublished_value(w.node);
         let is_own = |w: &Arc<PendingWrite>| w.is_opener(who) && !is_linked(w);
-        let own = self.writes.overwrites_of(id, WriteState::is_staged).into_iter().find(is_own);
-        let by_inode = || self.opens.open_inode_of(id)?.staged_write().filter(|w| !is_linked(w)).cloned();
+        let own = self.shared.writes.overwrites_of(id, WriteState::is_staged).into_iter().find(is_own);
+        let by_inode =
+            || self.shared.opens.open_inode_of(id)?.staged_write().filter(|w| !is_linked(w)).cloned();
         // Search by name too, since the caller's overwrite may have begun on an earlier inode of the same key.
         let by_name =
             || self.writes_under_name_of(id).into_iter().rfind(|w| !w.is_for_new_key() && is_own(w));
@@ -84,11 +85,11 @@ impl NodeView {
     }
 
     pub(crate) fn target_file_for_caller(&self, who: Caller, id: NodeId) -> RequestTargetFile {
-        let unlinked = || match self.opens.open_inode_of(id) {
-            _ if self.tree.is_visible_or_staged_in_directory(id) => None,
+        let unlinked = || match self.shared.opens.open_inode_of(id) {
+            _ if self.store.tree.is_visible_or_staged_in_directory(id) => None,
             // The mount must never change an attached Mooncake file, even after it has lost its name.
             Some(open) => open.span.is_none().then(|| Arc::clone(open.file.file_without_waiting())),
-            None => self.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file),
+            None => self.shared.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file),
         };
         self.staged_write_seen_by_caller(who, id)
             .map(RequestTargetFile::Staged)
@@ -99,11 +100,11 @@ impl NodeView {
     /// The file that the caller's change of an inode applies to. Fails if a removal has taken the staged or unlinked file.
     pub(crate) fn target_file_to_change(&self, who: Caller, id: NodeId) -> Result<RequestTargetFile> {
         let subject = self.target_file_for_caller(who, id);
-        match (&subject, self.opens.open_inode_of(id)) {
+        match (&subject, self.shared.opens.open_inode_of(id)) {
             (RequestTargetFile::Staged(writing), _) => {
                 writing.check_not_cancelled_by_removal().map(|()| subject)
             }
-            (_, Some(open)) if !self.tree.is_visible_or_staged_in_directory(id) => {
+            (_, Some(open)) if !self.store.tree.is_visible_or_staged_in_directory(id) => {
                 open.check_not_deleted_by_removal().map(|()| subject)
             }
             _ => Ok(subject),
@@ -112,7 +113,8 @@ impl NodeView {
 
     /// The node that has overwritten `id`. Returns `id` if there is none, or if the caller sees a staged value there.
     pub(crate) fn current_node_after_overwrites(&self, who: Caller, id: NodeId) -> NodeId {
-        self.tree
+        self.store
+            .tree
             .value_that_overwrote(id)
             .filter(|_| self.staged_write_seen_by_caller(who, id).is_none())
             .unwrap_or(id)
@@ -122,8 +124,8 @@ impl NodeView {
     pub(crate) fn file_with_xattrs(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
         let key = self.current_node_after_overwrites(who, id);
         match self.target_file_for_caller(who, key).into_staged_or_unlinked_file() {
-            None if !self.records.is_directory_without_record(key) => {
-                match self.attributes.open_record_for_attributes(key) {
+            None if !self.store.records.is_directory_without_record(key) => {
+                match self.store.attributes.open_record_for_attributes(key) {
                     Err(_) if self.current_node_after_overwrites(who, id) != key => {
                         Err(Error::retryable_after_lost_race())
                     }
@@ -137,35 +139,37 @@ impl NodeView {
     /// The staged writes under a node's name. If the node has lost its name, those under the name of its overwrites.
     pub(crate) fn writes_under_name_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let at = match () {
-            () if id == self.inodes.mount_root_node() || !self.writes.has_staged() => None,
-            () if self.tree.is_visible_or_staged_in_directory(id) => self.current_or_last_name(id),
+            () if id == self.shared.inodes.mount_root_node() || !self.shared.writes.has_staged() => None,
+            () if self.store.tree.is_visible_or_staged_in_directory(id) => self.current_or_last_name(id),
             () => self
+                .shared
                 .writes
                 .overwrites_of(id, WriteState::is_staged)
                 .first()
                 .map(|writing| writing.target_name()),
         };
-        at.map(|at| self.writes.staged_under_name(at.dir, &*at.name)).unwrap_or_default()
+        at.map(|at| self.shared.writes.staged_under_name(at.dir, &*at.name)).unwrap_or_default()
     }
 
     /// The staged values that are written through an inode.
     pub(crate) fn staged_writes_through_inode(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let mut writes =
-            self.writes.overwrites_of(id, |write| write.uses_old_values_inode() && write.is_staged());
-        writes.extend(self.opens.open_inode_of(id).and_then(|open| open.staged_write().cloned()));
+            self.shared.writes.overwrites_of(id, |write| write.uses_old_values_inode() && write.is_staged());
+        writes.extend(self.shared.opens.open_inode_of(id).and_then(|open| open.staged_write().cloned()));
         writes
     }
 
     /// Whether `e` means that the file `id` has lost its key or expired. Never true for a directory.
     pub(crate) fn is_lost_key_error(&self, id: NodeId, e: &Error) -> bool {
-        let is_lost = || !self.tree.is_visible_or_staged_in_directory(id) || self.lifetimes.has_expired(id);
-        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.records.is_directory(id)
+        let is_lost =
+            || !self.store.tree.is_visible_or_staged_in_directory(id) || self.store.lifetimes.has_expired(id);
+        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.records.is_directory(id)
     }
 
     /// Fails with EEXIST if a key or a staged write has the name. The writes are checked first, since a publication links
     /// the key before it ends the write.
     pub(crate) fn require_name_free(&self, at: &EntryName) -> Result<()> {
-        self.require_name_free_given_writes(&self.writes.staged_under_name(at.dir, &*at.name), at)
+        self.require_name_free_given_writes(&self.shared.writes.staged_under_name(at.dir, &*at.name), at)
     }
 
     /// Fails with EEXIST if a key has the name, or anything is `written` under it.
@@ -174,7 +178,7 @@ impl NodeView {
         written: &[Arc<PendingWrite>],
         at: &EntryName,
     ) -> Result<()> {
-        if !written.is_empty() || self.records.child(at.dir, &at.name).is_some() {
+        if !written.is_empty() || self.store.records.child(at.dir, &at.name).is_some() {
             return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
         }
         Ok(())

@@ -64,11 +64,11 @@ impl FileOpener {
         named: &ResolvedEntryName,
         mode: ModeAndUmask,
     ) -> Result<OpenedFile> {
-        let child = || self.records.child(named.at.dir, &named.at.name);
+        let child = || self.store.records.child(named.at.dir, &named.at.name);
         let found = child();
         match self.create_or_open_with_name_locked(op, named, mode) {
             Ok(opened) => {
-                self.cache.uncount_negative_entry(named.at.dir, &named.at.name);
+                self.shared.cache.uncount_negative_entry(named.at.dir, &named.at.name);
                 let id = opened.node();
                 self.truncate_for_read_only_open(op, opened.mark_overwrite_known_to_kernel())
                     .inspect_err(|_| self.lookups.lower_count_and_clean_up(id, 1))
@@ -92,8 +92,8 @@ impl FileOpener {
     ) -> Result<OpenedFile> {
         let at = &named.at;
         let names = [at];
-        let _name = self.writes.lock_names(&names, None);
-        self.namespace.delete_entry_if_expired(at.dir, &at.name)?;
+        let _name = self.shared.writes.lock_names(&names, None);
+        self.store.namespace.delete_entry_if_expired(at.dir, &at.name)?;
         let written = self.staged_writes_if_create_allowed(op, at)?;
         let verdicts = self.create_verdict_per_write(op, &written)?;
 
@@ -104,7 +104,7 @@ impl FileOpener {
         // 2. Open the published value. This follows the join, since a staged value may have been published just now.
         let made = self.open_inode_to_reuse_for_new_value(&verdicts);
         let held = made.as_ref().and_then(|made| made.writing.as_ref());
-        if let Some(id) = self.records.child(at.dir, &at.name)
+        if let Some(id) = self.store.records.child(at.dir, &at.name)
             && !held.is_some_and(|held| held.state(WriteState::hides_old_value))
         {
             return self.open_published(op, id);
@@ -116,7 +116,7 @@ impl FileOpener {
                 .with_raised_count(made.node, || self.stage_on_other_writers_inode(op, &made));
         }
 
-        let is_plain = self.tree.is_plain(at.dir);
+        let is_plain = self.store.tree.is_plain(at.dir);
         let is_temporary = self.publisher.defers_temp_files()
             && !is_plain
             && written.is_empty()
@@ -130,7 +130,7 @@ impl FileOpener {
             )?,
             None => self.stage_new_key(op.who, at, mode, is_temporary)?,
         };
-        self.tree.update_dir_times_for_create(at.dir);
+        self.store.tree.update_dir_times_for_create(at.dir);
         // 4. Publish the new value empty, if nothing can be written through this open.
         if !op.flags.writes() {
             return self.publish_empty_value_and_open(op, named, staged);
@@ -150,7 +150,7 @@ impl FileOpener {
         at: &EntryName,
     ) -> Result<Vec<Arc<PendingWrite>>> {
         let OpenRequest { who, flags, .. } = op;
-        let mut written = self.writes.staged_under_name(at.dir, &*at.name);
+        let mut written = self.shared.writes.staged_under_name(at.dir, &*at.name);
         if flags.has(libc::O_EXCL) {
             written.retain(|writing| {
                 let seen = writing.visibility(who);
@@ -177,7 +177,7 @@ impl FileOpener {
             PendingWriteTable::pick_overwrite_to_join(op.who, op.flags, written).map(|writing| writing.node);
         first_with_verdict(verdicts, StagedOpenVerdict::Join)
             .or(own)
-            .and_then(|id| self.opens.open_inode_of(id))
+            .and_then(|id| self.shared.opens.open_inode_of(id))
     }
 
     fn open_inode_to_reuse_for_new_value(
@@ -185,7 +185,7 @@ impl FileOpener {
         verdicts: &[(NodeId, StagedOpenVerdict)],
     ) -> Option<Arc<OpenInode>> {
         first_with_verdict(verdicts, StagedOpenVerdict::StageOnInode)
-            .and_then(|id| self.opens.open_inode_of(id))
+            .and_then(|id| self.shared.opens.open_inode_of(id))
     }
 
     /// Opens a key that the kernel did not know of, so the permissions are checked here.
@@ -205,12 +205,12 @@ impl FileOpener {
         let mut staged =
             self.access.permissions_for_new_node(who, at.dir, mode)?.stage_value_with_acl(|owner| {
                 match is_temporary {
-                    true => self.writer.stage_temporary(at.dir, &at.name, owner),
-                    false => self.writer.stage(at.dir, &at.name, RecordKind::File, owner),
+                    true => self.store.writer.stage_temporary(at.dir, &at.name, owner),
+                    false => self.store.writer.stage(at.dir, &at.name, RecordKind::File, owner),
                 }
             })?;
-        self.opens.check_descriptor_limit(who, staged.file())?;
-        staged.opener = self.opens.processes.opener_for_eviction_order(who);
+        self.shared.opens.check_descriptor_limit(who, staged.file())?;
+        staged.opener = self.shared.opens.processes.opener_for_eviction_order(who);
         // Another process may publish the key first. This value then counts as an overwrite of that file.
         staged.overwrites = Some(0);
         staged.inherit_at_publication();
@@ -223,8 +223,8 @@ impl FileOpener {
         named: &ResolvedEntryName,
         mut staged: Staged,
     ) -> Result<OpenedFile> {
-        self.writer.publish(&mut staged, false)?;
-        self.cache.invalidate_listing(named.at.dir);
+        self.store.writer.publish(&mut staged, false)?;
+        self.shared.cache.invalidate_listing(named.at.dir);
         self.invalidate_path_if_by_key(named);
         self.open_published_and_count_lookup(
             OpenRequest { flags: op.flags.without_truncation(), ..op },
@@ -240,12 +240,12 @@ impl FileOpener {
         mut staged: Staged,
     ) -> Result<OpenedFile> {
         let end_edit = |staged: &Staged| {
-            if let Err(e) = self.writer.end_edit_of_published(staged) {
+            if let Err(e) = self.store.writer.end_edit_of_published(staged) {
                 log::warn!("cannot update the record of a file whose creation has failed: {e}");
             }
         };
-        self.writer.publish(&mut staged, true).inspect_err(|_| end_edit(&staged))?;
-        self.cache.invalidate_listing(named.at.dir);
+        self.store.writer.publish(&mut staged, true).inspect_err(|_| end_edit(&staged))?;
+        self.shared.cache.invalidate_listing(named.at.dir);
         self.invalidate_path_if_by_key(named);
         let writing =
             self.begin_write(op, staged, named.at.clone(), WrittenInode::Created { by_key: named.by_key });
@@ -269,7 +269,7 @@ impl FileOpener {
         let mut opened = self.open_staged_on_new_inode(op, &writing)?;
         if is_temporary {
             // The file's later rename keeps the entry's cache timeout, which must not outlast the key's time to live.
-            opened.ttl = if self.tree.may_any_key_expire() {
+            opened.ttl = if self.store.tree.may_any_key_expire() {
                 ZERO_TTL
             } else {
                 ttl_if_kernel_can_invalidate(FuseKernelFeature::Invalidation)
@@ -292,7 +292,7 @@ impl FileOpener {
     /// After a create through `by-key`, invalidates the negative entry that the kernel may have cached for the key's path.
     fn invalidate_path_if_by_key(&self, named: &ResolvedEntryName) {
         if named.by_key {
-            self.cache.queue_entry_invalidation(named.at.dir, named.at.name.clone());
+            self.shared.cache.queue_entry_invalidation(named.at.dir, named.at.name.clone());
         }
     }
 
@@ -309,7 +309,7 @@ impl FileOpener {
             };
             let verdict = match decide(writing.is_no_longer_than(rules::most_bytes_on_shared_inode(op.flags)))
             {
-                StagedOpenVerdict::StageApart => decide(self.cache.is_locked(writing.node)?),
+                StagedOpenVerdict::StageApart => decide(self.shared.cache.is_locked(writing.node)?),
                 verdict => verdict,
             };
             Ok((writing.node, verdict))

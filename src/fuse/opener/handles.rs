@@ -104,7 +104,7 @@ impl FileOpener {
     /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
     fn register_passthrough_backing(&self, op: OpenRequest, file: &File) -> Option<RegisteredBackingFile> {
         let backing = match op.reply {
-            _ if !self.opens.is_passthrough_enabled() => return None,
+            _ if !self.shared.opens.is_passthrough_enabled() => return None,
             OpenReply::Open(r) => RegisteredBackingFile::register(self.backings.get(), r, file),
             OpenReply::Create(r) => RegisteredBackingFile::register(self.backings.get(), r, file),
             #[cfg(test)]
@@ -112,10 +112,10 @@ impl FileOpener {
         };
         if let Err(e) = &backing
             && !matches!(e.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
-            && !self.gate.is_closed()
+            && !self.shared.gate.is_closed()
         {
             log::warn!("kernel passthrough does not work here ({e}); the daemon copies the data from now on");
-            self.opens.set_passthrough(false);
+            self.shared.opens.set_passthrough(false);
         }
         backing.ok()
     }
@@ -126,7 +126,7 @@ impl FileOpener {
         tenant_epoch: Arc<TenantEpoch>,
         file: ValueFile,
     ) -> OpenInode {
-        let _kept_open = self.tree.count_as_open(node);
+        let _kept_open = self.store.tree.count_as_open(node);
         let (span, moved, backing, writing, uses) = Default::default();
         OpenInode { node, _kept_open, tenant_epoch, file, span, moved, backing, writing, uses }
     }
@@ -141,7 +141,7 @@ impl FileOpener {
         may_pass: bool,
     ) -> Result<InodeOpenCountGuard<'_>> {
         self.publisher.count_inode_open(id, None).or_else(|_| {
-            let inode = self.new_inode(id, self.records.tenant_epoch_of(id)?, Arc::clone(file).into());
+            let inode = self.new_inode(id, self.store.records.tenant_epoch_of(id)?, Arc::clone(file).into());
             let backing =
                 if may_pass && span.is_none() { self.register_passthrough_backing(op, file) } else { None };
             self.publisher.count_inode_open(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
@@ -156,10 +156,13 @@ impl FileOpener {
         name: EntryName,
         inode: WrittenInode,
     ) -> Arc<PendingWrite> {
-        let processes = &self.opens.processes;
+        let processes = &self.shared.opens.processes;
         let opener = processes.verified_process(op.who);
-        let writing =
-            self.writes.begin(staged, WriteState::new(name, inode, opener, op.who.tid, op.flags), processes);
+        let writing = self.shared.writes.begin(
+            staged,
+            WriteState::new(name, inode, opener, op.who.tid, op.flags),
+            processes,
+        );
         // A virus scanner may look a name up before opening it. So once a scanner is seen, expect it on every new file.
         if self.has_scanner.load(Ordering::Relaxed) {
             writing.apply_event(WriteEvent::Scanned);
@@ -174,11 +177,11 @@ impl FileOpener {
     pub(super) fn list_under_name(&self, who: Caller, writing: &PendingWrite) {
         let at = writing.target_name();
         let is_rival = |other: &Arc<PendingWrite>| other.is_opener(who) && other.closed_at().is_none();
-        for other in self.writes.staged_under_name(at.dir, &*at.name).into_iter().filter(is_rival) {
+        for other in self.shared.writes.staged_under_name(at.dir, &*at.name).into_iter().filter(is_rival) {
             other.apply_event(WriteEvent::Rivalled(writing.node));
             writing.apply_event(WriteEvent::Rivalled(other.node));
         }
-        self.writes.index_by_name(writing.node);
+        self.shared.writes.index_by_name(writing.node);
     }
 
     /// Opens a staged value on a new inode, and counts a lookup of that inode.
@@ -193,9 +196,9 @@ impl FileOpener {
         let attr = self.view.value_attr(id, stored, !writing.state(WriteState::is_unnamed));
         let may_lack_room = || {
             let growth = StagedGrowth { bytes: ROOM_FOR_UNSEEN_WRITES_BYTES, uid: stored.uid };
-            !writing.is_for_new_key() || self.writer.require_room_to_publish(id, growth).is_err()
+            !writing.is_for_new_key() || self.store.writer.require_room_to_publish(id, growth).is_err()
         };
-        let must_see_writes = self.reader.keeps_checksums()
+        let must_see_writes = self.store.reader.keeps_checksums()
             || !op.flags.reads() && writing.state(rules::is_close_maybe_unchecked) && may_lack_room();
         let backing = if must_see_writes { None } else { self.register_passthrough_backing(op, file) };
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
@@ -230,7 +233,7 @@ impl FileOpener {
         }
         if edits || attr.nlink == 0 {
             // The kernel's cached attributes may miss writes through a map, or have the length of the key's newer value.
-            self.cache.invalidate_attributes(open.node);
+            self.shared.cache.invalidate_attributes(open.node);
         }
         Ok(self.add_handle(op, open, access, attr))
     }
@@ -248,18 +251,19 @@ impl FileOpener {
             HandleAccess::Write(writing) => (writing.file.clone(), Some(writing), None),
         };
         let may_outgrow = |id| {
-            self.capacity
+            self.store
+                .capacity
                 .require_edited_size_within_quota(id, attr.size.saturating_add(ROOM_FOR_UNSEEN_WRITES_BYTES))
                 .is_err()
         };
         let is_short_of_room = !op.flags.reads() && edits.is_some_and(may_outgrow);
         let can_overwrite = edits.is_some() && attr.size > 0 && !op.flags.has(libc::O_APPEND);
-        let checksum_before_edit = edits.and_then(|id| self.editor.checksum_before_edit(id));
+        let checksum_before_edit = edits.and_then(|id| self.store.editor.checksum_before_edit(id));
         if op.flags.reads() && open.backing.is_some() {
             // A memory map can change the file unseen.
             checksum_before_edit.iter().for_each(|before| before.outdate());
         }
-        let client = self.opens.client_of_caller(op.who);
+        let client = self.shared.opens.client_of_caller(op.who);
         let opened_by = op.who.tid;
         let progress = SequentialReadDetector::default();
         let handle = Arc::new(Handle {
@@ -283,11 +287,11 @@ impl FileOpener {
             && handle.writing.as_ref().is_some_and(|w| w.state(WriteState::is_unnamed));
         let needs_flush = op.flags.writes() && !is_unnamed;
         // Added before `cache_flags` runs, so that an overwrite waits for every reader that may use the page cache.
-        let fh = FileHandle(self.opens.add_handle(&handle, needs_flush));
-        self.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, Instant::now());
+        let fh = FileHandle(self.shared.opens.add_handle(&handle, needs_flush));
+        self.shared.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, Instant::now());
         let reads_through_daemon = op.flags.reads() && handle.open.backing.is_none();
         if reads_through_daemon && op.flags.has(libc::O_DIRECT) && handle.writing.is_none() {
-            self.opens.unread.add(handle.read_ahead_batch_member(fh.0));
+            self.shared.opens.unread.add(handle.read_ahead_batch_member(fh.0));
         }
         let attr = if op.is_create() {
             self.view.attr_keeping_length_of_open_inode(handle.open.node, attr, false)
@@ -304,8 +308,8 @@ impl FileOpener {
         let open = &handle.open;
         // Cached pages may be stale if the file can also be changed by passthrough, or was unlinked or replaced.
         let is_passed_by = || {
-            self.opens.is_passthrough_enabled() && open.span.is_none()
-                || !self.tree.is_visible_or_staged_in_directory(open.node)
+            self.shared.opens.is_passthrough_enabled() && open.span.is_none()
+                || !self.store.tree.is_visible_or_staged_in_directory(open.node)
         };
         match open.backing {
             // The backing file and the page cache of a shared inode hold the old value.
@@ -320,7 +324,7 @@ impl FileOpener {
             }
             None if self.must_bypass_page_cache(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
             // Bypass the cache for an empty value's reader: an overwrite would share its inode, length and page cache.
-            None if size_bytes == 0 && !flags.writes() && self.cache.supports_direct_io_mmap() => {
+            None if size_bytes == 0 && !flags.writes() && self.shared.cache.supports_direct_io_mmap() => {
                 FopenFlags::FOPEN_DIRECT_IO
             }
             None if !is_passed_by() => FopenFlags::FOPEN_KEEP_CACHE,
@@ -344,9 +348,9 @@ impl FileOpener {
             // O_DSYNC writes must reach the daemon: their sync publishes the value, and is noted in its record.
             || flags.has(libc::O_DSYNC)
             // In a tenant that never evicts, a write that exceeds the quota must be refused before it happens.
-            || self.capacity.must_reserve_before_growth(open.node)
+            || self.store.capacity.must_reserve_before_growth(open.node)
             // The same holds for a write that would cost a value its pin.
-            || self.records.is_pinned(open.node)
+            || self.store.records.is_pinned(open.node)
     }
 
     /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a
@@ -356,11 +360,12 @@ impl FileOpener {
         let only_makes = !flags.reads() && !flags.has(libc::O_APPEND) && open.staged_write().is_some();
         let writes_cached = only_makes && !self.has_uncached_writes.load(Ordering::Relaxed);
         // This value may still be written through another inode: that of the old value which it has replaced.
-        let is_written = || open.has_writers() || self.writes.is_open(open.node);
+        let is_written = || open.has_writers() || self.shared.writes.is_open(open.node);
         // If the key now names a newer value, the kernel may have cached that value's length for this old inode.
-        let may_mislead =
-            || is_written() && !writes_cached || !self.tree.is_visible_or_staged_in_directory(open.node);
-        self.cache.was_opened_for_overwrite(open.node)
-            || self.cache.supports_direct_io_mmap() && may_mislead()
+        let may_mislead = || {
+            is_written() && !writes_cached || !self.store.tree.is_visible_or_staged_in_directory(open.node)
+        };
+        self.shared.cache.was_opened_for_overwrite(open.node)
+            || self.shared.cache.supports_direct_io_mmap() && may_mislead()
     }
 }

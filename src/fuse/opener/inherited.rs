@@ -42,13 +42,15 @@ impl FileOpener {
         self: &Arc<Self>,
         is_stand_in: bool,
     ) -> Result<()> {
-        let files = self.inodes.earlier_daemons_open_files();
-        let locked = if files.is_empty() { Default::default() } else { self.cache.locked_inode_numbers()? };
+        let files = self.shared.inodes.earlier_daemons_open_files();
+        let locked =
+            if files.is_empty() { Default::default() } else { self.shared.cache.locked_inode_numbers()? };
         let mut numbers = HashMap::new();
         for file in files {
             let number = file.number();
             let backing = file.backing_id().map(|id| self.backings.get()?.take_over(id));
-            let is_usable = !matches!(backing, Some(None)) && self.cache.invalidate_if_kernel_has(number);
+            let is_usable =
+                !matches!(backing, Some(None)) && self.shared.cache.invalidate_if_kernel_has(number);
             let backing = backing.flatten();
             let is_locked = locked.contains(&number);
             let inode = is_usable.then(|| self.inode_to_adopt(&file, is_locked)).flatten();
@@ -62,16 +64,19 @@ impl FileOpener {
                 }
                 None if is_usable && is_stand_in => InheritedOpen::PassedOn(file, backing),
                 None => {
-                    self.inodes.journal_closed_file(&file);
+                    self.shared.inodes.journal_closed_file(&file);
                     backing.iter().for_each(RegisteredBackingFile::release_in_background);
                     continue;
                 }
             };
             self.inherited.lock().insert(number, kept);
         }
-        self.inodes.adopt_file_numbers(numbers);
+        self.shared.inodes.adopt_file_numbers(numbers);
         let opener = Arc::downgrade(self);
-        self.workers.timer().repeat(move || opener.upgrade()?.invalidate_entries_of_inherited_inodes());
+        self.shared
+            .workers
+            .timer()
+            .repeat(move || opener.upgrade()?.invalidate_entries_of_inherited_inodes());
         Ok(())
     }
 
@@ -79,21 +84,21 @@ impl FileOpener {
     fn inode_to_adopt(&self, file: &JournaledOpenFile, is_locked: bool) -> Option<OpenInode> {
         let (parent, name) = file.parent_and_name()?;
         let dir = match is_locked {
-            true => self.inodes.node(INodeNo(parent)).ok(),
-            false => self.inodes.existing_directory(parent),
+            true => self.shared.inodes.node(INodeNo(parent)).ok(),
+            false => self.shared.inodes.existing_directory(parent),
         };
         let at = EntryName { dir: dir?, name };
         let stored = self.open_stored_file(&at);
         let is_same_file = stored.as_ref().is_some_and(|(_, _, attr)| file.is_file(attr));
-        let epoch = self.records.tenant_epoch_of(at.dir).ok()?.epoch;
-        if !is_same_file && (!is_locked || self.tree.is_plain(at.dir) || file.is_removed(epoch)) {
+        let epoch = self.store.records.tenant_epoch_of(at.dir).ok()?.epoch;
+        if !is_same_file && (!is_locked || self.store.tree.is_plain(at.dir) || file.is_removed(epoch)) {
             return None;
         }
         let inode = match stored
             .filter(|(_, _, attr)| is_same_file || attr.size_bytes <= rules::MAX_PID_FILE_BYTES)
         {
             Some((id, record, _)) => {
-                self.new_inode(id, self.records.tenant_epoch_of(id).ok()?, Arc::new(record).into())
+                self.new_inode(id, self.store.records.tenant_epoch_of(id).ok()?, Arc::new(record).into())
             }
             None => {
                 let writing = self
@@ -106,16 +111,17 @@ impl FileOpener {
             }
         };
         // Nobody knows how many lookups the kernel has counted.
-        self.tree.add_permanent_references(inode.node).ok()?;
+        self.store.tree.add_permanent_references(inode.node).ok()?;
         inode.uses.has_foreign_backing.store(!is_same_file, Ordering::Relaxed);
         Some(inode)
     }
 
     fn open_stored_file(&self, at: &EntryName) -> Option<(NodeId, File, Attr)> {
-        let is_record =
-            |id: &NodeId| !self.records.is_directory(*id) && !self.records.is_in_legacy_directory(*id);
-        let id = self.records.child(at.dir, &at.name).filter(is_record)?;
-        let record = self.attributes.open_record_for_attributes(id).ok()??;
+        let is_record = |id: &NodeId| {
+            !self.store.records.is_directory(*id) && !self.store.records.is_in_legacy_directory(*id)
+        };
+        let id = self.store.records.child(at.dir, &at.name).filter(is_record)?;
+        let record = self.store.attributes.open_record_for_attributes(id).ok()??;
         let attr = os::stat(&record).ok()?;
         Some((id, record, attr))
     }
@@ -126,21 +132,21 @@ impl FileOpener {
         file: &JournaledOpenFile,
         at: EntryName,
     ) -> Result<Arc<PendingWrite>> {
-        let staged = self.writer.stage(at.dir, &at.name, RecordKind::File, file.owner())?;
+        let staged = self.store.writer.stage(at.dir, &at.name, RecordKind::File, file.owner())?;
         let daemon = Process::of_thread(std::process::id());
         let inode = WrittenInode::Created { by_key: false };
         let state = WriteState::new(at, inode, daemon, daemon.pid, OpenFileFlags(libc::O_WRONLY));
-        let writing = self.writes.begin(staged, state, &self.opens.processes);
+        let writing = self.shared.writes.begin(staged, state, &self.shared.opens.processes);
         writing.apply_event(WriteEvent::KeptForLock);
         writing.integrity.mark_failed_with_cause(&earlier_daemon_error());
-        self.writes.index_by_name(writing.node);
+        self.shared.writes.index_by_name(writing.node);
         Ok(writing)
     }
 
     fn count_inherited_open(&self, inode: OpenInode, is_locked: bool) -> Arc<OpenInode> {
         inode.uses.cut.is_readable.store(true, Ordering::SeqCst);
         let open = Arc::new(inode);
-        self.opens.count_open(open.node, Some(&open));
+        self.shared.opens.count_open(open.node, Some(&open));
         let is_empty = || self.view.stat_open_value(&open).is_ok_and(|attr| attr.size_bytes == 0);
         if open.writing.is_none() && (is_locked || is_empty()) {
             self.publisher.protect_from_eviction(&open);
@@ -151,13 +157,14 @@ impl FileOpener {
     /// Drops the name's cached entry, so that the kernel forgets the inode as soon as nobody has it open.
     fn invalidate_entry_of(&self, kept: &InheritedOpen) {
         let place = match kept {
-            InheritedOpen::Adopted(open) => {
-                self.view.current_or_last_name(open.node).map(|at| (self.inodes.number(at.dir).0, at.name))
-            }
+            InheritedOpen::Adopted(open) => self
+                .view
+                .current_or_last_name(open.node)
+                .map(|at| (self.shared.inodes.number(at.dir).0, at.name)),
             InheritedOpen::PassedOn(file, _) => file.parent_and_name(),
         };
         if let Some((parent, name)) = place {
-            self.cache.queue_invalidation_of_entry_in(INodeNo(parent), name);
+            self.shared.cache.queue_invalidation_of_entry_in(INodeNo(parent), name);
         }
     }
 
@@ -181,7 +188,7 @@ impl FileOpener {
         let mut inherited = self.inherited.lock();
         for ino in inodes {
             if inherited.contains_key(&ino.0)
-                && !self.cache.invalidate_if_kernel_has(ino.0)
+                && !self.shared.cache.invalidate_if_kernel_has(ino.0)
                 && let Some(kept) = inherited.remove(&ino.0)
             {
                 self.end_inherited_open(kept);
@@ -192,8 +199,8 @@ impl FileOpener {
     /// The last descriptor of a deleted file frees its blocks, so this runs on the pool.
     fn end_inherited_open(&self, kept: InheritedOpen) {
         let publisher = Arc::clone(&self.publisher);
-        let inodes = Arc::clone(&self.inodes);
-        self.workers.run_job_of_kind(PoolJobKind::Free, move || match kept {
+        let inodes = Arc::clone(&self.shared.inodes);
+        self.shared.workers.run_job_of_kind(PoolJobKind::Free, move || match kept {
             InheritedOpen::Adopted(open) => {
                 open.writing.iter().for_each(|writing| publisher.discard(writing));
                 publisher.end_inode_open(&open);

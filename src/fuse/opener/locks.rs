@@ -20,9 +20,11 @@ impl FileOpener {
     pub(super) fn is_locked_in_place(&self, op: OpenRequest, open: &OpenInode) -> Result<bool> {
         let is_own =
             |writing: &Arc<PendingWrite>| writing.state(|write| write.is_written_by_thread(op.who.tid));
-        let is_candidate = self.tree.is_visible_or_staged_in_directory(open.node)
+        let is_candidate = self.store.tree.is_visible_or_staged_in_directory(open.node)
             && self.view.staged_writes_through_inode(open.node).iter().all(is_own);
-        Ok(is_candidate && self.cache.is_locked(open.node)? && self.publisher.protect_from_eviction(open))
+        Ok(is_candidate
+            && self.shared.cache.is_locked(open.node)?
+            && self.publisher.protect_from_eviction(open))
     }
 
     /// Whether O_TRUNC empties a staged file in place, because it is locked and is not another thread's put.
@@ -32,7 +34,7 @@ impl FileOpener {
                 && (!write.is_truncating || write.is_written_by_thread(op.who.tid))
         };
         Ok(open.staged_write().is_some_and(|writing| writing.state(is_candidate))
-            && self.cache.is_locked(open.node)?)
+            && self.shared.cache.is_locked(open.node)?)
     }
 
     /// The inode of another writer of the key of `old`, if the caller's overwrite must share it.
@@ -47,12 +49,12 @@ impl FileOpener {
                 WrittenInode::Shared { old } => old,
                 WrittenInode::Own { .. } | WrittenInode::Created { .. } => writing.node,
             };
-            let Some(open) = self.opens.open_inode_of(id) else { continue };
+            let Some(open) = self.shared.opens.open_inode_of(id) else { continue };
             let most_bytes = rules::most_bytes_on_shared_inode(op.flags);
             let is_short = old_bytes <= rules::MAX_PID_FILE_BYTES
                 && writing.is_no_longer_than(most_bytes)
                 && self.view.stat_open_value(&open)?.size_bytes <= most_bytes;
-            if is_short || self.cache.is_locked(id)? {
+            if is_short || self.shared.cache.is_locked(id)? {
                 return Ok(Some(open));
             }
         }

@@ -1,7 +1,5 @@
-//! `FileOpener` decides which value an open or a create gets, and makes its handle.
-//! It owns the backing ids, the inodes that are open from earlier daemons, and the options that say how the kernel uses a handle.
-//! It may call the components `AttributeEditor`, `VirtualFiles`, `FileCloser`, `RequestScheduler`, `EstaleRetryTracker`,
-//! `ValuePublisher`, `AccessControl`, `NodeView` and `LookupCounter`.
+//! `FileOpener` decides which value an open or a create gets, and makes its handle. It owns the backing ids, the inodes that
+//! are open from earlier daemons, and the options that say how the kernel uses a handle.
 
 mod create;
 mod handles;
@@ -24,33 +22,17 @@ use crate::config::DirectIo;
 use crate::fuse::access::AccessControl;
 use crate::fuse::attributes::AttributeEditor;
 use crate::fuse::closer::FileCloser;
-use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::PendingWriteTable;
-use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
-use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
+use crate::fuse::shared::Shared;
 use crate::fuse::takeover::backings::BackingFileRegistry;
-use crate::fuse::takeover::gate::HandOverGate;
 use crate::fuse::tickets::EstaleRetryTracker;
 use crate::fuse::virtual_files::VirtualFiles;
-use crate::store::attributes::AttributeWriter;
-use crate::store::editing::ValueEditor;
-use crate::store::hits::HitCounter;
-use crate::store::lifetimes::KeyLifetimes;
-use crate::store::namespace::NamespaceEditor;
-use crate::store::reading::ValueReader;
-use crate::store::records::Records;
-use crate::store::space::SpaceAllocator;
-use crate::store::survivors::InheritedOpenFileTracker;
-use crate::store::tree::KeyTree;
-use crate::store::writing::ValueWriter;
+use crate::store::Store;
 use crate::sync::Mutex;
-use crate::workers::Workers;
 
 /// Serves OPEN, CREATE and TMPFILE.
 pub(super) struct FileOpener {
@@ -73,32 +55,11 @@ pub(super) struct FileOpener {
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
-    retries: Arc<EstaleRetryTable>,
-    gate: Arc<HandOverGate>,
-    writes: Arc<PendingWriteTable>,
-    opens: Arc<OpenFileTable>,
-    workers: Arc<Workers>,
-    cache: Arc<KernelCache>,
-    inodes: Arc<InodeNumberMap>,
-    namespace: Arc<NamespaceEditor>,
-    writer: Arc<ValueWriter>,
-    survivors: Arc<InheritedOpenFileTracker>,
-    editor: Arc<ValueEditor>,
-    attributes: Arc<AttributeWriter>,
-    reader: Arc<ValueReader>,
-    hits: Arc<HitCounter>,
-    tree: Arc<KeyTree>,
-    capacity: Arc<SpaceAllocator>,
-    lifetimes: Arc<KeyLifetimes>,
-    records: Arc<Records>,
+    shared: Arc<Shared>,
+    store: Arc<Store>,
 }
 
-tables!(FileOpener {
-    backings, inherited
-} except {
-    attribute_editor, virtual_files, closer, scheduler, tickets, publisher, access, view, lookups, retries,
-    gate, writes, opens, workers, cache, inodes, namespace, writer, survivors, editor, attributes, reader, hits, tree, capacity, lifetimes, records
-});
+tables!(FileOpener { backings, inherited } except { attribute_editor, virtual_files, closer, scheduler, tickets, publisher, access, view, lookups, shared, store });
 
 impl Scheduled for FileOpener {
     fn scheduler(&self) -> &RequestScheduler {
@@ -108,16 +69,9 @@ impl Scheduled for FileOpener {
 
 impl FileOpener {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &crate::store::Store,
-        inodes: &Arc<InodeNumberMap>,
-        cache: &Arc<KernelCache>,
-        workers: &Arc<Workers>,
-        opens: &Arc<OpenFileTable>,
-        writes: &Arc<PendingWriteTable>,
-        gate: &Arc<HandOverGate>,
-        retries: &Arc<EstaleRetryTable>,
+        store: &Arc<Store>,
+        shared: &Arc<Shared>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
@@ -143,24 +97,8 @@ impl FileOpener {
             access: Arc::clone(access),
             view: Arc::clone(view),
             lookups: Arc::clone(lookups),
-            retries: Arc::clone(retries),
-            gate: Arc::clone(gate),
-            writes: Arc::clone(writes),
-            opens: Arc::clone(opens),
-            workers: Arc::clone(workers),
-            cache: Arc::clone(cache),
-            inodes: Arc::clone(inodes),
-            namespace: Arc::clone(&store.namespace),
-            writer: Arc::clone(&store.writer),
-            survivors: Arc::clone(&store.survivors),
-            editor: Arc::clone(&store.editor),
-            attributes: Arc::clone(&store.attributes),
-            reader: Arc::clone(&store.reader),
-            hits: Arc::clone(&store.hits),
-            tree: Arc::clone(&store.tree),
-            capacity: Arc::clone(&store.capacity),
-            lifetimes: Arc::clone(&store.lifetimes),
-            records: Arc::clone(&store.records),
+            shared: Arc::clone(shared),
+            store: Arc::clone(store),
         })
     }
 

@@ -61,7 +61,7 @@ fn not_found<T>(why: &'static str) -> Result<T> {
 
 impl FileOpener {
     pub(crate) fn open(self: &Arc<Self>, who: Caller, ino: INodeNo, flags: OpenFileFlags, reply: ReplyOpen) {
-        let id = match self.inodes.classify_number(ino) {
+        let id = match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => id,
             NodeOrVirtualInode::Virtual(v) => {
                 let files = Arc::clone(&self.virtual_files);
@@ -75,11 +75,11 @@ impl FileOpener {
             return self.reply_estale_after_overwrites(overwrites, who, id, reply);
         }
         let on = match () {
-            () if self.reader.must_read_whole_value_before_open(id, changes) => RunOn::Pool,
+            () if self.store.reader.must_read_whole_value_before_open(id, changes) => RunOn::Pool,
             () if !changes => RunOn::LoopIfCached,
             // An overwrite that the kernel retries after ESTALE may wait for the old value's readers.
             () if flags.truncates() && who.arrival == RetryRouteToInode::Found
-                || self.reader.is_change_likely_to_block(id) =>
+                || self.store.reader.is_change_likely_to_block(id) =>
             {
                 RunOn::Pool
             }
@@ -112,17 +112,17 @@ impl FileOpener {
     ) -> Result<OpenedFile> {
         let who = op.who;
         let only_reads = !op.flags.writes();
-        let kept_open = self.retries.value_kept_open(who, id).filter(|_| only_reads);
+        let kept_open = self.shared.retries.value_kept_open(who, id).filter(|_| only_reads);
         let seen = kept_open.as_ref().and_then(|kept_open| kept_open.staged);
         if seen.is_some_and(|seen| seen != StagedFileVisibility::Readable)
-            && !self.tree.is_visible_or_staged_in_directory(id)
+            && !self.store.tree.is_visible_or_staged_in_directory(id)
         {
             return not_found("the value was still being written");
         }
         let has_no_key = || {
             self.view
                 .current_or_last_name(id)
-                .is_some_and(|at| self.records.child(at.dir, &at.name).is_none())
+                .is_some_and(|at| self.store.records.child(at.dir, &at.name).is_none())
         };
         let writes_by_path = !only_reads && who.arrival != RetryRouteToInode::ByDescriptor;
         match self.open_node(op, id) {
@@ -178,17 +178,21 @@ impl FileOpener {
     pub(super) fn open_node(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         let OpenRequest { who, flags, .. } = op;
         if who.arrival == RetryRouteToInode::Found
-            && let Some(reserved) = self.retries.take_open_prepared_for_retry(who, id)
+            && let Some(reserved) = self.shared.retries.take_open_prepared_for_retry(who, id)
         {
             self.lookups.lower_count_and_clean_up(id, 1);
             return Ok(reserved.mark_overwrite_known_to_kernel());
         }
-        let open = self.opens.open_inode_of(id);
+        let open = self.shared.opens.open_inode_of(id);
         let written = open.as_ref().and_then(|open| self.target_of_descriptor_reopen(op, open));
         let is_own = |write: &WriteState| write.uses_old_values_inode() && write.thread == who.tid;
         let has_own = || {
-            PendingWriteTable::pick_overwrite_to_join(who, flags, &self.writes.overwrites_of(id, is_own))
-                .is_some()
+            PendingWriteTable::pick_overwrite_to_join(
+                who,
+                flags,
+                &self.shared.writes.overwrites_of(id, is_own),
+            )
+            .is_some()
         };
         match (&open, &written, who.arrival) {
             (Some(open), Some(ReopenTarget::Replacement(writing)), RetryRouteToInode::ByDescriptor) => {
@@ -198,10 +202,12 @@ impl FileOpener {
                 return self.open_for_in_place_edit(op, id);
             }
             // Only while the value is unpublished. Afterwards it opens like any other, even if its close is still running.
-            (Some(open), ..) if self.tree.is_unpublished_value(id) && !has_own() => {
+            (Some(open), ..) if self.store.tree.is_unpublished_value(id) && !has_own() => {
                 return self.open_staged(op, open);
             }
-            _ if self.lifetimes.has_expired(id) && self.retries.valid_value_kept_open(who, id).is_none() => {
+            _ if self.store.lifetimes.has_expired(id)
+                && self.shared.retries.valid_value_kept_open(who, id).is_none() =>
+            {
                 return Err(Error::stale_inode());
             }
             _ if flags.reads() && !flags.truncates() && self.is_outdated_for(op, id) => {
@@ -211,7 +217,7 @@ impl FileOpener {
                 };
             }
             _ if !flags.writes() => return self.open_to_read(op, id),
-            _ if self.tree.is_plain(id) || open.as_ref().is_some_and(|open| self.is_log(open)) => {
+            _ if self.store.tree.is_plain(id) || open.as_ref().is_some_and(|open| self.is_log(open)) => {
                 return self.open_for_in_place_edit(op, id);
             }
             // The kernel's retry shows whether the caller reopens a descriptor of its own overwrite.
@@ -260,7 +266,7 @@ impl FileOpener {
     fn is_log(&self, open: &OpenInode) -> bool {
         open.uses.is_appended_to.load(Ordering::Relaxed)
             && open.has_writers()
-            && self.tree.is_visible_or_staged_in_directory(open.node)
+            && self.store.tree.is_visible_or_staged_in_directory(open.node)
     }
 
     /// What the caller may be writing through a descriptor of this inode. A reopen (`/dev/fd/N`) must write that too.
@@ -276,7 +282,7 @@ impl FileOpener {
             writing.state(WriteState::is_open)
                 && (writing.is_opener(op.who) || writing.descends_from_opener(op.who))
         };
-        let shared = self.writes.overwrites_of(open.node, rules::reopen_of_old_inode_gets_this_write);
+        let shared = self.shared.writes.overwrites_of(open.node, rules::reopen_of_old_inode_gets_this_write);
         // An orphaned background job cannot be traced to an opener, so it joins the inode's overwrite if there is only one.
         let is_orphaned = |only: &&Arc<PendingWrite>| {
             shared.len() == 1 && only.state(WriteState::is_open) && only.is_any_opener_running() != Some(true)
@@ -288,7 +294,7 @@ impl FileOpener {
         }
         let is_written =
             || open.uses.edits.load(Ordering::Relaxed) > 0 || open.writing.iter().any(is_inherited);
-        (op.flags.truncates() && self.tree.is_visible_or_staged_in_directory(open.node) && is_written())
+        (op.flags.truncates() && self.store.tree.is_visible_or_staged_in_directory(open.node) && is_written())
             .then_some(ReopenTarget::InPlace)
     }
 
@@ -328,7 +334,7 @@ impl FileOpener {
         // The overwrite may be published by now. O_TRUNC must still empty it, so join first and then truncate.
         writing.add_joining_handle(op.who, op.flags.without_truncation())?;
         if op.flags.truncates() {
-            let emptied = self.capacity.truncate_and_adjust_space_grant(
+            let emptied = self.store.capacity.truncate_and_adjust_space_grant(
                 writing.node,
                 writing.file.file_after_write_blocking(),
                 0,
@@ -378,7 +384,7 @@ impl FileOpener {
         let writing = open.writing.clone().ok_or_else(Error::retryable_after_lost_race)?;
         let open = self.publisher.count_open_if_still_open(open)?;
         if op.flags.reads() {
-            self.survivors.mark_staged_open_for_reading(
+            self.store.survivors.mark_staged_open_for_reading(
                 writing.node,
                 &writing.integrity,
                 writing.file.file_without_waiting(),
@@ -396,14 +402,14 @@ impl FileOpener {
 
     fn open_to_read(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         let who = op.who;
-        let opener = self.opens.processes.opener_for_eviction_order(op.who);
+        let opener = self.shared.opens.processes.opener_for_eviction_order(op.who);
         let from = if op.flags.has(libc::O_DIRECT) { ReadFrom::Disk } else { ReadFrom::PageCache };
         if let Ok(open) = self.publisher.count_inode_open(id, None) {
-            self.reader.check_for_further_reader(id, from)?;
-            if self.tree.is_visible_or_staged_in_directory(id) {
-                self.hits.record_use_and_count_hit(id, opener);
+            self.store.reader.check_for_further_reader(id, from)?;
+            if self.store.tree.is_visible_or_staged_in_directory(id) {
+                self.store.hits.record_use_and_count_hit(id, opener);
                 let opened = self.add_read_or_edit_handle(op, open, HandleAccess::Read)?;
-                self.hits.count_read_bytes(id, opened.attr.size);
+                self.store.hits.count_read_bytes(id, opened.attr.size);
                 return Ok(opened);
             }
             // The inode has lost its key. After a last close, or an unlink in `by-key`, a cached path may still lead to it.
@@ -412,16 +418,18 @@ impl FileOpener {
             rules::may_read_unlinked(who.arrival, is_whole).then_some(()).ok_or_else(Error::stale_inode)?;
             return self.add_read_or_edit_handle(op, open, HandleAccess::Read);
         }
-        let (file, span) =
-            match (self.reader.open_value(id, opener, from)?, self.retries.valid_value_kept_open(who, id)) {
-                (Some(value), _) => (Arc::new(value.file), value.span),
-                (None, Some(kept_open)) => (kept_open.file, None),
-                (None, None) if !rules::stale_inode_open_gets_current_value(who.arrival) => {
-                    return Err(Error::stale_inode());
-                }
-                (None, None) => self.open_value_that_replaced(op, id).map(|next| (next.file, next.span))?,
-            };
-        self.opens.check_descriptor_limit(who, &file)?;
+        let (file, span) = match (
+            self.store.reader.open_value(id, opener, from)?,
+            self.shared.retries.valid_value_kept_open(who, id),
+        ) {
+            (Some(value), _) => (Arc::new(value.file), value.span),
+            (None, Some(kept_open)) => (kept_open.file, None),
+            (None, None) if !rules::stale_inode_open_gets_current_value(who.arrival) => {
+                return Err(Error::stale_inode());
+            }
+            (None, None) => self.open_value_that_replaced(op, id).map(|next| (next.file, next.span))?,
+        };
+        self.shared.opens.check_descriptor_limit(who, &file)?;
         self.add_read_or_edit_handle(
             op,
             self.count_inode_open(op, id, &file, span, true)?,
@@ -431,11 +439,12 @@ impl FileOpener {
 
     /// The file of an inode without a published value, for a caller that opens it again through a descriptor.
     fn unpublished_file_for_reopen(&self, who: Caller, id: NodeId) -> Option<Arc<std::fs::File>> {
-        let open =
-            (who.arrival == RetryRouteToInode::ByDescriptor).then(|| self.opens.open_inode_of(id))??;
+        let open = (who.arrival == RetryRouteToInode::ByDescriptor)
+            .then(|| self.shared.opens.open_inode_of(id))??;
         let is_usable = open.span.is_none()
             && open.check_not_deleted_by_removal().is_ok()
-            && (!self.tree.is_visible_or_staged_in_directory(id) || self.tree.is_unpublished_value(id));
+            && (!self.store.tree.is_visible_or_staged_in_directory(id)
+                || self.store.tree.is_unpublished_value(id));
         is_usable.then(|| Arc::clone(open.file.file_after_write_blocking()))
     }
 
@@ -444,35 +453,41 @@ impl FileOpener {
     fn open_for_in_place_edit(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         let who = op.who;
         let reads = op.flags.is_read_write() && !op.flags.truncates();
-        let file =
-            match self.editor.begin_edit(id, self.opens.processes.opener_for_eviction_order(who), reads)? {
-                Some((file, _)) => file,
-                None => {
-                    let kept_open =
-                        self.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file);
-                    let unlinked = kept_open.or_else(|| self.unpublished_file_for_reopen(who, id));
-                    let file = Arc::new(os::reopen_to_write(&*unlinked.ok_or_else(Error::stale_inode)?)?);
-                    self.editor.begin_edit_of_unlinked_value(id, &file)?;
-                    file
-                }
-            };
+        let file = match self.store.editor.begin_edit(
+            id,
+            self.shared.opens.processes.opener_for_eviction_order(who),
+            reads,
+        )? {
+            Some((file, _)) => file,
+            None => {
+                let kept_open =
+                    self.shared.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file);
+                let unlinked = kept_open.or_else(|| self.unpublished_file_for_reopen(who, id));
+                let file = Arc::new(os::reopen_to_write(&*unlinked.ok_or_else(Error::stale_inode)?)?);
+                self.store.editor.begin_edit_of_unlinked_value(id, &file)?;
+                file
+            }
+        };
         let open = || {
-            self.opens.open_inode_of(id).map_or(Ok(()), |open| open.require_same_record_file(&file))?;
+            self.shared
+                .opens
+                .open_inode_of(id)
+                .map_or(Ok(()), |open| open.require_same_record_file(&file))?;
             if op.flags.truncates() {
-                self.editor.outdate_checksum(id);
-                self.editor.truncate_in_place(id, &file, 0)?;
+                self.store.editor.outdate_checksum(id);
+                self.store.editor.truncate_in_place(id, &file, 0)?;
             }
             // A memory map can fill the file's holes unseen by the daemon, so reserve their space now.
-            self.capacity.grant_space_up_to_offset(id, &file, 0)?;
+            self.store.capacity.grant_space_up_to_offset(id, &file, 0)?;
             set_id::clear_set_id_bits(who, &file)?;
-            self.opens.check_descriptor_limit(who, &file)?;
-            let open = self.count_inode_open(op, id, &file, None, !self.reader.keeps_checksums())?;
-            if open.backing.is_some() && self.reader.keeps_checksums() {
+            self.shared.opens.check_descriptor_limit(who, &file)?;
+            let open = self.count_inode_open(op, id, &file, None, !self.store.reader.keeps_checksums())?;
+            if open.backing.is_some() && self.store.reader.keeps_checksums() {
                 // A passthrough map can change the file unseen, even after the last close, so it gets no checksum.
-                self.reader.disable_checksum_for_value(id);
+                self.store.reader.disable_checksum_for_value(id);
             }
             self.add_read_or_edit_handle(op, open, HandleAccess::Edit(Arc::clone(&file)))
         };
-        open().or_else(|e| self.editor.end_edit(id, &file).and(Err(e)))
+        open().or_else(|e| self.store.editor.end_edit(id, &file).and(Err(e)))
     }
 }

@@ -125,7 +125,7 @@ impl OpenValue {
 impl FileOpener {
     /// Opens the value of a node. Returns `None` if the node has lost its key.
     pub(super) fn value_of_node(&self, node: NodeId) -> Result<Option<OpenValue>> {
-        let value = self.reader.open_without_hit(node, None)?;
+        let value = self.store.reader.open_without_hit(node, None)?;
         Ok(value.map(|value| OpenValue {
             node,
             file: Arc::new(value.file),
@@ -142,7 +142,7 @@ impl FileOpener {
             Error::stale_inode
         };
         let next = self
-            .value_of_node(self.tree.replacing_node_of_same_kind(id).ok_or_else(absent)?)?
+            .value_of_node(self.store.tree.replacing_node_of_same_kind(id).ok_or_else(absent)?)?
             .ok_or_else(Error::retryable_after_lost_race)?;
         if rules::stale_inode_open_gets_current_value(op.who.arrival) {
             // The kernel has checked only the old value's permissions.
@@ -158,7 +158,7 @@ impl FileOpener {
         id: NodeId,
         may_reopen: bool,
     ) -> Result<OpenedFile> {
-        let old = match (self.value_of_node(id)?, self.retries.valid_value_kept_open(op.who, id)) {
+        let old = match (self.value_of_node(id)?, self.shared.retries.valid_value_kept_open(op.who, id)) {
             (Some(value), _) => value,
             (None, Some(kept_open)) => OpenValue::from_file(id, &kept_open.file)?,
             (None, None) => self.open_value_that_replaced(op, id)?,
@@ -172,7 +172,7 @@ impl FileOpener {
                 return self.begin_overwrite_on_other_inode(op, &shared, &old);
             }
         }
-        let is_read = self.opens.open_inode_of(old.node).is_some_and(|open| open.has_readers());
+        let is_read = self.shared.opens.open_inode_of(old.node).is_some_and(|open| open.has_readers());
         let mapped = self
             .view
             .staged_writes_through_inode(id)
@@ -188,10 +188,14 @@ impl FileOpener {
             },
             old_bytes: old.attr.size_bytes.max(mapped.map_or(0, |writing| writing.attr().size_bytes)),
             is_cached: self
+                .shared
                 .opens
                 .open_inode_of(id)
-                .map_or(!self.opens.is_passthrough_enabled() || old.span.is_some(), |o| o.backing.is_none()),
-            is_only_read: is_read && self.writes.overwrites_of(old.node, WriteState::is_staged).is_empty(),
+                .map_or(!self.shared.opens.is_passthrough_enabled() || old.span.is_some(), |o| {
+                    o.backing.is_none()
+                }),
+            is_only_read: is_read
+                && self.shared.writes.overwrites_of(old.node, WriteState::is_staged).is_empty(),
             is_replaced: old.node != id,
             may_reopen,
         });
@@ -223,12 +227,12 @@ impl FileOpener {
 
     /// Waits for the readers of an inode that a writer must share; EBUSY if one remains. New readers bypass the page cache.
     fn wait_for_readers_to_close(&self, op: OpenRequest, id: NodeId) -> Result<()> {
-        self.cache.note_inode_opened_for_overwrite(id);
-        let handles = self.opens.handles().into_iter();
+        self.shared.cache.note_inode_opened_for_overwrite(id);
+        let handles = self.shared.opens.handles().into_iter();
         let until = Instant::now() + SHARED_INODE_READERS_TIMEOUT;
         let readers: Vec<u64> =
             handles.filter(|(_, h)| h.written_node() == id).map(|(number, _)| number).collect();
-        let is_read = || readers.iter().any(|number| self.opens.handle(*number).is_some());
+        let is_read = || readers.iter().any(|number| self.shared.opens.handle(*number).is_some());
         while is_read() && Instant::now() < until {
             require_blocking_allowed("waiting for readers")?;
             std::thread::sleep(READER_CLOSE_POLL_INTERVAL);
@@ -246,11 +250,12 @@ impl FileOpener {
         id: NodeId,
     ) -> Option<Vec<Arc<PendingWrite>>> {
         let overwrites = self
+            .shared
             .writes
             .overwrites_of(id, |write| rules::reader_must_wait_for_overwrite(write, who.tid, who.arrival));
         let open = overwrites
             .first()
-            .and_then(|_| self.opens.open_inode_of(id))
+            .and_then(|_| self.shared.opens.open_inode_of(id))
             .filter(|open| open.staged_write().is_none())?;
         self.view
             .stat_open_value(&open)
@@ -267,8 +272,8 @@ impl FileOpener {
         reply: ReplyOpen,
     ) {
         let opener = Arc::clone(self);
-        self.workers.run_job_blocked_on_another_request(move || {
-            opener.writes.wait_until_unstaged(
+        self.shared.workers.run_job_blocked_on_another_request(move || {
+            opener.shared.writes.wait_until_unstaged(
                 &overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(),
                 SHARED_INODE_READERS_TIMEOUT,
             );
@@ -289,10 +294,10 @@ impl FileOpener {
         let old = OpenValue::from_file(made.node, made.file.file_without_waiting())?;
         let _open = self.publisher.count_open_if_still_open(made)?;
         if made.backing.is_none() {
-            self.cache.note_inode_opened_for_overwrite(made.node);
+            self.shared.cache.note_inode_opened_for_overwrite(made.node);
         }
         // Reuse the inode only while its value is unpublished. Later, this O_TRUNC would empty its readers' page cache.
-        if self.tree.is_unpublished_value(made.node) {
+        if self.store.tree.is_unpublished_value(made.node) {
             self.begin_overwrite_on_old_inode(op, old.node, &old)
         } else {
             Err(Error::retryable_after_lost_race())
@@ -325,6 +330,7 @@ impl FileOpener {
         // An mmap would show the old value's passthrough file. Retry if a last close is still releasing that file.
         let is_closing = |write: &WriteState| write.last_close == LastCloseProgress::Running;
         if self
+            .shared
             .opens
             .open_inode_of(id)
             .is_some_and(|open| open.writing.as_ref().is_some_and(|w| w.state(is_closing)))
@@ -335,8 +341,11 @@ impl FileOpener {
         let inode_bytes =
             if old.node == id { old.attr.size_bytes } else { self.view.stat_open_value(&open)?.size_bytes };
         let may_map_old = rules::writer_could_mmap_old_value(op.flags, open.backing.is_some(), inode_bytes);
-        if may_map_old && op.who.arrival != RetryRouteToInode::ByDescriptor && !self.cache.is_locked(id)? {
-            if self.tree.is_unpublished_value(id) && !op.is_create() {
+        if may_map_old
+            && op.who.arrival != RetryRouteToInode::ByDescriptor
+            && !self.shared.cache.is_locked(id)?
+        {
+            if self.store.tree.is_unpublished_value(id) && !op.is_create() {
                 return Err(Error::new(
                     Kind::Locked,
                     "the process is still writing another value of the key",
@@ -352,35 +361,35 @@ impl FileOpener {
         self.register_overwrite_under_name(op, old, &writing)
             .inspect_err(|_| self.publisher.discard(&writing))?;
         if open.backing.is_none() {
-            self.cache.note_inode_opened_for_overwrite(id);
+            self.shared.cache.note_inode_opened_for_overwrite(id);
         }
         if let crowd @ [_, _, ..] = &self.view.staged_writes_through_inode(id)[..] {
             crowd.iter().for_each(|writing| _ = writing.apply_event(WriteEvent::Crowded));
         }
         // The kernel is about to set the inode's length to 0. Without cached attributes, a stat meanwhile asks the daemon.
-        self.cache.invalidate_attributes(id);
+        self.shared.cache.invalidate_attributes(id);
         Ok(self.add_handle(op, open, HandleAccess::Write(writing), self.view.value_attr(id, old.attr, true)))
     }
 
     /// The current name of a value's key. The key may have been overwritten and renamed since the value was found.
     fn current_name_of(&self, old: &OpenValue) -> Result<EntryName> {
         self.view
-            .current_or_last_name(self.tree.value_that_overwrote(old.node).unwrap_or(old.node))
+            .current_or_last_name(self.store.tree.value_that_overwrote(old.node).unwrap_or(old.node))
             .ok_or_else(Error::retryable_after_lost_race)
     }
 
     /// Stages a new value for a key, with the owner and the attributes of the old value.
     pub(super) fn stage_replacement(&self, who: Caller, old: &OpenValue, at: &EntryName) -> Result<Staged> {
         let mode = set_id::mode_after_write(who, old.attr.mode, old.attr.gid);
-        let mut staged = self.writer.stage(
+        let mut staged = self.store.writer.stage(
             at.dir,
             &at.name,
             RecordKind::File,
             Owner { mode, ..Owner::from(&old.attr) },
         )?;
-        self.opens.check_descriptor_limit(who, staged.file())?;
+        self.shared.opens.check_descriptor_limit(who, staged.file())?;
         staged.inherit_from(&old.file, &old.attr)?;
-        staged.opener = self.opens.processes.opener_for_eviction_order(who);
+        staged.opener = self.shared.opens.processes.opener_for_eviction_order(who);
         staged.overwrites = Some(old.attr.mode & 0o7777 & !mode);
         Ok(staged)
     }
@@ -393,8 +402,11 @@ impl FileOpener {
     ) -> Result<Arc<PendingWrite>> {
         let at = self.current_name_of(old)?;
         // A writer's own new file hides from it a value that another process has published meanwhile.
-        let unseen =
-            self.records.child(at.dir, &at.name).filter(|_| self.tree.is_unpublished_value(old.node));
+        let unseen = self
+            .store
+            .records
+            .child(at.dir, &at.name)
+            .filter(|_| self.store.tree.is_unpublished_value(old.node));
         let writing = self.begin_write(op, self.stage_replacement(op.who, old, &at)?, at, inode);
         if let Some(unseen) = unseen {
             writing.apply_event(WriteEvent::Truncated(TruncationTarget::Of(unseen)));
@@ -415,7 +427,7 @@ impl FileOpener {
         let names = [&at];
         stall!("overwrite.staged");
         // A CREATE has locked the name already.
-        let name = (!op.is_create()).then(|| self.writes.lock_names(&names, None));
+        let name = (!op.is_create()).then(|| self.shared.writes.lock_names(&names, None));
         // The store moves a staged value at any rename of its name, even if that name belongs to another file by then.
         let was_moved = self.view.current_or_last_name(writing.node).as_ref() != Some(&at);
         // If a rename has left the old and the new value under different names, publishing would replace another file.
@@ -425,16 +437,16 @@ impl FileOpener {
         self.list_under_name(op.who, writing);
         drop(name);
         // The kernel has checked only the old value's permissions. Also check any file renamed onto its name meanwhile.
-        let mut checked = vec![Some(old.node), self.tree.value_that_overwrote(old.node)];
+        let mut checked = vec![Some(old.node), self.store.tree.value_that_overwrote(old.node)];
         while let Some(now) =
-            self.records.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
+            self.store.records.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
         {
-            if !self.records.is_directory(now)
-                && let Ok(Some(file)) = self.attributes.open_record_for_attributes(now)
+            if !self.store.records.is_directory(now)
+                && let Ok(Some(file)) = self.store.attributes.open_record_for_attributes(now)
             {
                 self.access.check_open_permission(op.who, now, &file, op.flags)?;
             }
-            checked = vec![Some(now), self.tree.value_that_overwrote(now)];
+            checked = vec![Some(now), self.store.tree.value_that_overwrote(now)];
         }
         Ok(())
     }

@@ -47,7 +47,7 @@ impl FileOpener {
             return reply.answer(Err(e));
         }
         let opener = Arc::clone(self);
-        self.workers.run_job_blocked_on_another_request(move || {
+        self.shared.workers.run_job_blocked_on_another_request(move || {
             match calling_thread::is_in_read_syscall(who.tid) {
                 true => opener.open_for_virus_scanner(who, id, reply),
                 false => reply.answer(Err(e)),
@@ -62,7 +62,7 @@ impl FileOpener {
             if let Some(writing) = open.staged_write() {
                 self.has_scanner.store(true, Ordering::Relaxed);
                 writing.apply_event(WriteEvent::Scanned);
-                self.survivors.mark_staged_open_for_reading(
+                self.store.survivors.mark_staged_open_for_reading(
                     writing.node,
                     &writing.integrity,
                     writing.file.file_without_waiting(),
@@ -74,8 +74,9 @@ impl FileOpener {
         match (opened, reply) {
             (Err(_), OpenReply::Open(reply)) => {
                 // Handles are numbered from 1, so number 0 names no handle.
-                let unused =
-                    FileHandle(self.inodes.daemon_sequence_number().tag_inode_or_handle_number(NO_FLUSH_BIT));
+                let unused = FileHandle(
+                    self.shared.inodes.daemon_sequence_number().tag_inode_or_handle_number(NO_FLUSH_BIT),
+                );
                 reply.opened(unused, FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH);
             }
             (opened, reply) => reply.answer(opened),

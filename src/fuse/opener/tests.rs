@@ -36,15 +36,15 @@ const READER: Caller = Caller::new(0, 0, u32::MAX - 1);
 fn replace(fs: &TestFs, value: u32, renames: bool) {
     let name: &[u8] = if renames { b"temporary" } else { b"key" };
     let mut staged =
-        fs.store.writer.stage(fs.inodes.mount_root_node(), name, RecordKind::File, OWNER).unwrap();
+        fs.store.writer.stage(fs.shared.inodes.mount_root_node(), name, RecordKind::File, OWNER).unwrap();
     (&**staged.file()).write_all(&value.to_le_bytes()).unwrap();
     fs.store.writer.publish(&mut staged, false).unwrap();
     if renames {
         fs.store
             .namespace
             .rename(
-                (fs.inodes.mount_root_node(), name),
-                (fs.inodes.mount_root_node(), b"key"),
+                (fs.shared.inodes.mount_root_node(), name),
+                (fs.shared.inodes.mount_root_node(), b"key"),
                 RenameHow::Replace,
                 None,
             )
@@ -66,11 +66,11 @@ fn open_inode(fs: &Arc<TestFs>, who: Caller, id: NodeId, flags: i32) -> Result<O
 fn open(fs: &Arc<TestFs>, flags: i32, looked: fn(&TestFs)) -> Result<OpenedFile> {
     for _ in 0..2 {
         let found = retry_on_lost_race(|| {
-            fs.resolver.resolve_for_estale_retry(READER, fs.inodes.mount_root_node(), b"key")
+            fs.resolver.resolve_for_estale_retry(READER, fs.shared.inodes.mount_root_node(), b"key")
         })?;
         assert!(!found.is_negative_entry(), "a key that is always there was not found");
         looked(fs);
-        let NodeOrVirtualInode::Node(id) = fs.inodes.classify_number(found.attr.ino) else {
+        let NodeOrVirtualInode::Node(id) = fs.shared.inodes.classify_number(found.attr.ino) else {
             panic!("a value is no virtual file")
         };
         let done = open_inode(fs, READER, id, flags);
@@ -83,7 +83,7 @@ fn open(fs: &Arc<TestFs>, flags: i32, looked: fn(&TestFs)) -> Result<OpenedFile>
 }
 
 fn close(fs: &TestFs, opened: &OpenedFile) {
-    let handle = fs.opens.take_handle(opened.fh.0).unwrap();
+    let handle = fs.shared.opens.take_handle(opened.fh.0).unwrap();
     if let Some(id) = handle.edits {
         fs.store.editor.end_edit(id, handle.file.file_after_write_blocking()).unwrap();
     }
@@ -109,7 +109,8 @@ fn open_beside_replacements(fs: &Arc<TestFs>, looked: fn(&TestFs)) {
         let before = newest.load(Ordering::SeqCst);
         let opened = open(fs, flags, looked).expect("an open was sent away twice");
         let mut value = [0; 4];
-        fs.opens
+        fs.shared
+            .opens
             .handle(opened.fh.0)
             .unwrap()
             .file
@@ -120,7 +121,7 @@ fn open_beside_replacements(fs: &Arc<TestFs>, looked: fn(&TestFs)) {
         close(fs, &opened);
     }
     writer.join().unwrap();
-    assert!(fs.opener.retries.is_empty(), "somebody is expected who was served");
+    assert!(fs.opener.shared.retries.is_empty(), "somebody is expected who was served");
     assert_eq!(fs.store.tree.check_index_consistency(), [""; 0]);
 }
 
@@ -136,7 +137,7 @@ fn in_no_order_is_an_open_inode_told_its_successors_length() {
     let (_dir, fs) = quiet();
     explore_interleavings(200, move || {
         replace(&fs, 0, false);
-        let id = fs.store.records.child(fs.inodes.mount_root_node(), b"key").unwrap();
+        let id = fs.store.records.child(fs.shared.inodes.mount_root_node(), b"key").unwrap();
         fs.store.editor.truncate(id, 2).unwrap();
         fs.store.tree.add_reference(id).unwrap();
         let theirs = Arc::clone(&fs);
@@ -164,7 +165,7 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
             Caller { call: RetriedCallKind::Open(OpenFileFlags(flags)), ..writer },
             store::NOWHERE,
         );
-        fs.resolver.resolve_for_estale_retry(writer, fs.inodes.mount_root_node(), b"key").unwrap();
+        fs.resolver.resolve_for_estale_retry(writer, fs.shared.inodes.mount_root_node(), b"key").unwrap();
         open_inode(&fs, writer, reader.node(), flags).err().map(|e| e.errno())
     };
     assert_eq!(overwrite(), Some(libc::EBUSY));
@@ -176,7 +177,7 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
 #[test]
 fn an_open_that_is_overtaken_again_and_again_is_found() {
     let (_dir, fs) = quiet();
-    let forgets = |fs: &TestFs| fs.opener.retries.forget_kept_open();
+    let forgets = |fs: &TestFs| fs.opener.shared.retries.forget_kept_open();
     let found = find_failing_interleaving(200, move || open_beside_replacements(&fs, forgets));
     assert!(found.contains("sent away twice"), "{found}");
 }
@@ -211,7 +212,7 @@ fn refusal(fs: &Arc<TestFs>, made: &OpenInode, flags: i32) -> Option<Kind> {
 fn misses(fs: &Arc<TestFs>, name: &[u8]) {
     assert!(
         fs.resolver
-            .resolve_for_estale_retry(STRANGER, fs.inodes.mount_root_node(), name)
+            .resolve_for_estale_retry(STRANGER, fs.shared.inodes.mount_root_node(), name)
             .unwrap()
             .is_negative_entry()
     );

@@ -53,7 +53,7 @@ impl FileOpener {
         let who = locked.who;
         let [dir, _] = locked.dirs;
         let reply = OpenReply::Create(reply);
-        if !matches!(self.inodes.classify_number(dir), NodeOrVirtualInode::Node(id) if id != ROOT) {
+        if !matches!(self.shared.inodes.classify_number(dir), NodeOrVirtualInode::Node(id) if id != ROOT) {
             // On EOPNOTSUPP programs fall back to a named file, which `by-key` accepts.
             return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));
         }
@@ -70,12 +70,12 @@ impl FileOpener {
     }
 
     fn create_unnamed(&self, op: OpenRequest, dir: INodeNo, mode: ModeAndUmask) -> Result<OpenedFile> {
-        let dir = self.inodes.node(dir)?;
+        let dir = self.shared.inodes.node(dir)?;
         let staged = self
             .access
             .permissions_for_new_node(op.who, dir, mode)?
-            .stage_value_with_acl(|owner| self.writer.stage_unnamed(dir, owner))?;
-        self.opens.check_descriptor_limit(op.who, staged.file())?;
+            .stage_value_with_acl(|owner| self.store.writer.stage_unnamed(dir, owner))?;
+        self.shared.opens.check_descriptor_limit(op.who, staged.file())?;
         let writing = self.begin_write(
             op,
             staged,

@@ -79,30 +79,30 @@ impl ValuePublisher {
         list.entries.insert(writing.node, Arc::clone(writing));
         if !std::mem::replace(&mut list.has_timer, true) {
             let publisher = Arc::downgrade(self);
-            self.workers.timer().repeat(move || publisher.upgrade()?.look_for_held_values());
+            self.shared.workers.timer().repeat(move || publisher.upgrade()?.look_for_held_values());
         }
         Ok(stale)
     }
 
     fn prepare_in_store(&self, writing: &PendingWrite) -> Result<StaleEntry> {
         self.check_and_write_out(writing)?;
-        let mut staged = self.writes.lock_value_once_name_is_free(writing.node, &writing.staged);
+        let mut staged = self.shared.writes.lock_value_once_name_is_free(writing.node, &writing.staged);
         writing.wait_for_acknowledged_writes();
         if !staged.is_staged() {
             return Ok(None);
         }
-        match self.writer.prepare_publication(&mut staged, writing.state(|write| write.is_synced)) {
+        match self.store.writer.prepare_publication(&mut staged, writing.state(|write| write.is_synced)) {
             // The overwritten key was unlinked and its directory removed. The last close drops the value.
             Err(e) if e.kind() == Kind::NotFound && !writing.is_for_new_key() => staged.admitted()?,
             prepared => prepared?,
         }
         drop(staged);
         let at = writing.target_name();
-        self.tree.update_dir_times_for_create(at.dir);
-        self.cache.invalidate_listing(at.dir);
+        self.store.tree.update_dir_times_for_create(at.dir);
+        self.shared.cache.invalidate_listing(at.dir);
         let is_created_by_path =
             writing.state(|write| write.inode == WrittenInode::Created { by_key: false });
-        let may_be_cached = !is_created_by_path || self.records.child(at.dir, &at.name).is_some();
+        let may_be_cached = !is_created_by_path || self.store.records.child(at.dir, &at.name).is_some();
         Ok(may_be_cached.then_some(at))
     }
 
@@ -117,7 +117,7 @@ impl ValuePublisher {
         if !overdue.is_empty() && !std::mem::replace(&mut self.closed.0.lock().is_examined, true) {
             // A busy daemon may not have come to the RELEASE yet.
             let publisher = Arc::clone(&self);
-            self.workers.run_job_blocked_on_another_request(move || {
+            self.shared.workers.run_job_blocked_on_another_request(move || {
                 publisher.wait_for_close(&overdue);
                 publisher.closed.0.lock().is_examined = false;
             });
@@ -141,7 +141,7 @@ impl ValuePublisher {
         // A memory map may be all that holds the file.
         writing.watch_opener_exit(opener);
         if let Some(mut staged) = writing.staged.try_lock()
-            && let Err(e) = self.writer.note_closed_value_held(&mut staged)
+            && let Err(e) = self.store.writer.note_closed_value_held(&mut staged)
         {
             log::debug!("cannot mark a closed value as held: {e}");
         }
@@ -175,9 +175,9 @@ impl ValuePublisher {
         if closed.is_empty() {
             return then();
         }
-        let writes = Arc::clone(&self.writes);
+        let writes = Arc::clone(&self.shared.writes);
         let begun = Instant::now();
-        self.workers.run_job_blocked_on_another_request(move || {
+        self.shared.workers.run_job_blocked_on_another_request(move || {
             stall!("close.awaited");
             for writing in closed {
                 while is_due(&writing) && begun.elapsed() < max_wait_of_reports() {
@@ -189,18 +189,18 @@ impl ValuePublisher {
     }
 
     fn tenant_of_inode(&self, ino: INodeNo) -> Option<u32> {
-        let id = match self.inodes.classify_number(ino) {
+        let id = match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => id,
-            NodeOrVirtualInode::Virtual(v) => self.tree.tenant_node_in_slot(v.scope).ok()?,
+            NodeOrVirtualInode::Virtual(v) => self.store.tree.tenant_node_in_slot(v.scope).ok()?,
         };
-        self.records.tenant_epoch_of(id).ok().map(|epoch| epoch.number)
+        self.store.records.tenant_epoch_of(id).ok().map(|epoch| epoch.number)
     }
 
     /// Tells the name's values that were closed before `finished` that they must not replace `writing`. Waits for one that
     /// is being published already.
     pub(super) fn overtake_earlier_closes(&self, writing: &PendingWrite, finished: Instant) -> Result<()> {
         let at = writing.target_name();
-        for other in self.writes.staged_under_name(at.dir, &*at.name) {
+        for other in self.shared.writes.staged_under_name(at.dir, &*at.name) {
             if other.node != writing.node && other.closed_at().is_some_and(|closed| closed < finished) {
                 require_blocking_allowed("waiting for an earlier publication")?;
                 other.apply_event(WriteEvent::Overtaken);
@@ -217,21 +217,21 @@ impl ValuePublisher {
             return;
         }
         let at = writing.target_name();
-        if let Some(old) = self.records.child(at.dir, &at.name).filter(|old| *old != writing.node) {
+        if let Some(old) = self.store.records.child(at.dir, &at.name).filter(|old| *old != writing.node) {
             self.drop_value_unless_kept(&at, old);
         }
     }
 
     /// Makes the value `id` a miss, unless it is pinned or its tenant never evicts.
     pub(super) fn drop_value_unless_kept(&self, at: &EntryName, id: NodeId) {
-        if self.records.is_pinned(id) || self.records.keeps_closed_values(id) {
+        if self.store.records.is_pinned(id) || self.store.records.keeps_closed_values(id) {
             return;
         }
-        if let Err(e) = self.namespace.unlink(at.dir, &at.name) {
+        if let Err(e) = self.store.namespace.unlink(at.dir, &at.name) {
             log::info!("cannot delete an outdated value: {e}");
         }
-        self.cache.invalidate_listing(at.dir);
-        self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
+        self.shared.cache.invalidate_listing(at.dir);
+        self.shared.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
     }
 
     /// Lets the closed temporary files whose RELEASE has not come yet outlive a crash. Not for the event loop.
@@ -252,7 +252,7 @@ impl ValuePublisher {
             }
             self.closed.forget(writing.node);
         }
-        let open = self.opens.handles().into_values().filter_map(|handle| handle.writing.clone());
+        let open = self.shared.opens.handles().into_values().filter_map(|handle| handle.writing.clone());
         for held in open.filter(|writing| writing.state(WriteState::hides_old_value)) {
             self.drop_outdated_value(&held);
         }

@@ -81,9 +81,9 @@ impl ValuePublisher {
         let may_defer = writing.state(WriteState::may_await_rename)
             && self.is_only_file_with_its_name(writing)
             && self.deferred.list.lock().entries.len() < MAX_TEMP_FILES_AWAITING_RENAME
-            && !self.gate.is_closed();
+            && !self.shared.gate.is_closed();
         if !may_defer
-            || !self.writer.reserve_for_deferred_publication(&mut writing.staged.lock(), attr)?
+            || !self.store.writer.reserve_for_deferred_publication(&mut writing.staged.lock(), attr)?
             || writing.apply_event(WriteEvent::Deferred) == WriteAction::Refuse
         {
             return Ok(false);
@@ -95,8 +95,8 @@ impl ValuePublisher {
     /// Whether no published key and no other staged value has the name that `writing` will be published under.
     fn is_only_file_with_its_name(&self, writing: &PendingWrite) -> bool {
         let at = writing.target_name();
-        self.writes.staged_writes_at(at.dir, Some(&at.name)).len() == 1
-            && self.records.child(at.dir, &at.name).is_none()
+        self.shared.writes.staged_writes_at(at.dir, Some(&at.name)).len() == 1
+            && self.store.records.child(at.dir, &at.name).is_none()
     }
 
     /// The timer's task: publishes the values whose rename is overdue. Returns the next pause, or `None` if no value waits.
@@ -109,7 +109,7 @@ impl ValuePublisher {
             return pause;
         }
         drop(list);
-        Arc::clone(&self).workers.run_job_of_kind(PoolJobKind::Free, move || {
+        Arc::clone(&self).shared.workers.run_job_of_kind(PoolJobKind::Free, move || {
             stall!("close.overdue");
             self.publish_deferred(&due);
             self.deferred.list.lock().is_publishing = false;
@@ -133,7 +133,7 @@ impl ValuePublisher {
         list.entries.insert(writing.node, entry);
         if !std::mem::replace(&mut list.has_timer, true) {
             let publisher = Arc::downgrade(self);
-            self.workers.timer().repeat(move || publisher.upgrade()?.publish_overdue_temp_files());
+            self.shared.workers.timer().repeat(move || publisher.upgrade()?.publish_overdue_temp_files());
         }
         drop(list);
         // The value may have been published since the RELEASE arrived.
@@ -177,22 +177,22 @@ impl ValuePublisher {
         let Some(handle) = entry.flatten().map(|entry| entry.released) else { return };
         let publisher = Arc::clone(self);
         let finish = move || {
-            publisher.cache.run_after_entry_invalidated(
+            publisher.shared.cache.run_after_entry_invalidated(
                 publisher.finish_write_at_release(&handle, WriteAction::Finish),
                 || (),
             )
         };
-        if self.disk.has_ample_free_space() && self.workers.may_event_loop_modify_store() {
+        if self.store.disk.has_ample_free_space() && self.shared.workers.may_event_loop_modify_store() {
             finish()
         } else {
-            self.workers.run_job_of_kind(PoolJobKind::Free, finish)
+            self.shared.workers.run_job_of_kind(PoolJobKind::Free, finish)
         }
     }
 
     /// Creates the staging file for the next temporary file in advance, unless that could block the event loop.
     pub(crate) fn precreate_next_staging_file(&self) {
-        if self.defers_temp_files() && self.workers.may_event_loop_modify_store() {
-            self.writer.precreate_file_for_next_value();
+        if self.defers_temp_files() && self.shared.workers.may_event_loop_modify_store() {
+            self.store.writer.precreate_file_for_next_value();
         }
     }
 
@@ -204,7 +204,7 @@ impl ValuePublisher {
     pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
         self.prepare_deferred_but_open()?;
         self.publish_all_deferred();
-        self.horizon.sync_for_program()
+        self.store.horizon.sync_for_program()
     }
 
     pub(crate) fn set_defers_temp_files(&self, defers: bool) {

@@ -19,7 +19,8 @@ impl ValuePublisher {
     /// Does the work of a RELEASE that ends a write or an edit in place. Errors are logged, since no program can get them.
     pub(crate) fn finish_write_at_release(&self, handle: &Handle, action: WriteAction) -> StaleEntry {
         let Some(writing) = &handle.writing else {
-            if let Err(e) = self.editor.end_edit(handle.open.node, handle.file.file_after_write_blocking())
+            if let Err(e) =
+                self.store.editor.end_edit(handle.open.node, handle.file.file_after_write_blocking())
                 && handle.check_not_cancelled_by_removal().is_ok()
             {
                 log::warn!("cannot update the record of a value that was edited in place: {e}");
@@ -39,7 +40,7 @@ impl ValuePublisher {
         };
         if let Ok(Some(made)) = &kept {
             let stale = self.clean_up_after_last_close(made, None, self.publish(made, false));
-            self.cache.run_after_entry_invalidated(stale, || ());
+            self.shared.cache.run_after_entry_invalidated(stale, || ());
         }
         if handle.is_overwriting_through_old_inode() {
             // End the open of the old inode before it loses its key, or the next open by path would be taken for a reopen.
@@ -68,7 +69,7 @@ impl ValuePublisher {
         if writing.is_for_new_key() && !writing.staged.lock().is_published() {
             // The name is missing again, but the kernel still has the entry that the CREATE made.
             let at = writing.target_name();
-            self.cache.count_negative_entry(at.dir, &at.name);
+            self.shared.cache.count_negative_entry(at.dir, &at.name);
         }
         self.closed.forget(writing.node);
         self.note_temp_file_last_close(writing);
@@ -79,12 +80,12 @@ impl ValuePublisher {
 
     /// Whether `writing` is that of a program which has not got the lock of another writer of the inode.
     fn is_locked_and_written_by_another(&self, open: &OpenInode, writing: &PendingWrite) -> Result<bool> {
-        let mut writers = self.writes.overwrites_of(open.node, WriteState::uses_old_values_inode);
+        let mut writers = self.shared.writes.overwrites_of(open.node, WriteState::uses_old_values_inode);
         writers.extend(open.writing.clone());
         let is_another = |other: &Arc<PendingWrite>| {
             other.node != writing.node && other.state(|write| write.is_staged() && write.is_open())
         };
-        Ok(writers.iter().any(is_another) && self.cache.is_locked(open.node)?)
+        Ok(writers.iter().any(is_another) && self.shared.cache.is_locked(open.node)?)
     }
 
     /// Discards an empty overwrite of an equal empty value and copies only its times, so that the key keeps its inode and
@@ -113,7 +114,7 @@ impl ValuePublisher {
         }
         let is_equal = (old.size_bytes, old.mode, old.uid, old.gid) == (0, new.mode, new.uid, new.gid)
             && have_same_attributes(new_file, old_file)?;
-        let key = self.records.child(at.dir, &at.name);
+        let key = self.store.records.child(at.dir, &at.name);
         // The writer's truncation may apply to a newer value than this inode's.
         let empties_newer_value = key.is_some_and(|key| {
             key != handle.open.node && !writing.state(|w| rules::empty_write_yields_to_value(w, key))
@@ -133,7 +134,7 @@ impl ValuePublisher {
         };
         let touched = key
             .filter(|id| *id == handle.open.node)
-            .map_or(Ok(()), |id| self.attributes.set_attr(id, &times));
+            .map_or(Ok(()), |id| self.store.attributes.set_attr(id, &times));
         // Discarded here, so that the counter `abandoned` does not include it.
         writing.staged.lock().discard();
         touched.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })?;

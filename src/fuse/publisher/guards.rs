@@ -47,7 +47,7 @@ impl ValuePublisher {
         id: NodeId,
         fresh: Option<&Arc<OpenInode>>,
     ) -> Result<InodeOpenCountGuard<'_>> {
-        let open = self.opens.count_open(id, fresh).ok_or_else(Error::retryable_after_lost_race)?;
+        let open = self.shared.opens.count_open(id, fresh).ok_or_else(Error::retryable_after_lost_race)?;
         if fresh.is_some_and(|fresh| Arc::ptr_eq(fresh, &open)) {
             self.journal_opened_inode(&open);
         }
@@ -65,19 +65,19 @@ impl ValuePublisher {
     /// kernel does not tell the daemon which files are locked, so every empty value is treated as a lock file.
     pub(crate) fn protect_from_eviction(&self, open: &OpenInode) -> bool {
         let is_protected = open.uses.is_protected.swap(true, Ordering::AcqRel)
-            || self.tree.protect_empty_value_from_eviction(open.node);
+            || self.store.tree.protect_empty_value_from_eviction(open.node);
         open.uses.is_protected.fetch_and(is_protected, Ordering::AcqRel);
         is_protected
     }
 
     /// Ends one counted open. The last one lifts the protection from eviction, and discards an abandoned value.
     pub(crate) fn end_inode_open(&self, open: &OpenInode) {
-        if !self.opens.count_close(open) {
+        if !self.shared.opens.count_close(open) {
             return;
         }
         self.journal_inode_gone(open);
         if open.uses.is_protected.load(Ordering::Acquire) {
-            self.tree.end_eviction_protection(open.node);
+            self.store.tree.end_eviction_protection(open.node);
         }
         open.writing
             .iter()

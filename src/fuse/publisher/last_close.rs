@@ -31,7 +31,7 @@ impl ValuePublisher {
         let mut wait = INITIAL_WAIT_FOR_LAST_CLOSE;
         while Instant::now() < deadline {
             self.publish_deferred(closing);
-            if self.writes.wait_until_unstaged(&nodes, wait) {
+            if self.shared.writes.wait_until_unstaged(&nodes, wait) {
                 return;
             }
             wait = LONGEST_SINGLE_WAIT.min(wait * 2);
@@ -40,7 +40,7 @@ impl ValuePublisher {
             }
             let busy = busy.get_or_insert_with(proc_task::event_loops);
             busy.retain(|event_loop| {
-                !self.workers.event_loop_standby().is_loop_asleep_as_surplus(event_loop)
+                !self.shared.workers.event_loop_standby().is_loop_asleep_as_surplus(event_loop)
                     && event_loop.may_have_request()
             });
             if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {

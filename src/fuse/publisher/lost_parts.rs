@@ -39,12 +39,13 @@ use crate::store::NodeId;
 
 impl ValuePublisher {
     fn is_tracked(&self, at: &EntryName) -> bool {
-        is_temporary_name(&at.name) && !self.tree.is_plain(at.dir)
+        is_temporary_name(&at.name) && !self.store.tree.is_plain(at.dir)
     }
 
     /// The state of a temporary file that is not listed. Only a crash can have cost the list a put that is under way.
     fn state_if_unlisted(&self) -> UnfinishedPutState {
-        match self.run_state.started_after_crash() && self.run_state.time_since_store_ready() < LONGEST_PAUSE
+        match self.store.run_state.started_after_crash()
+            && self.store.run_state.time_since_store_ready() < LONGEST_PAUSE
         {
             true => UnfinishedPutState::UNKNOWN,
             false => UnfinishedPutState::WHOLE_AND_CLOSED,
@@ -57,7 +58,7 @@ impl ValuePublisher {
         change: impl FnOnce(Option<UnfinishedPutState>) -> Option<UnfinishedPutState>,
     ) {
         if self.is_tracked(at) {
-            self.inodes.update_unfinished_put(at, change);
+            self.shared.inodes.update_unfinished_put(at, change);
         }
     }
 
@@ -95,7 +96,7 @@ impl ValuePublisher {
 
     /// Notes an open that edits a published temporary file, which an earlier mount may have left.
     pub(crate) fn note_temp_file_reopened(&self, id: NodeId) {
-        if let Ok((dir, name)) = self.tree.parent_and_name(id) {
+        if let Ok((dir, name)) = self.store.tree.parent_and_name(id) {
             let reopen = |put: Option<_>| Some(put.unwrap_or(self.state_if_unlisted()).after_reopen());
             self.update_unfinished_put(&EntryName::new(dir, name), reopen);
         }
@@ -107,7 +108,7 @@ impl ValuePublisher {
         id: NodeId,
         change: fn(UnfinishedPutState) -> UnfinishedPutState,
     ) {
-        if let Ok((dir, name)) = self.tree.parent_and_name(id) {
+        if let Ok((dir, name)) = self.store.tree.parent_and_name(id) {
             self.update_unfinished_put(&EntryName::new(dir, name), |put| put.map(change));
         }
     }
@@ -133,28 +134,32 @@ impl ValuePublisher {
         if is_overwrite || !self.is_tracked(at) {
             return Ok(());
         }
-        let put = self.inodes.unfinished_put(at);
+        let put = self.shared.inodes.unfinished_put(at);
         if !put.unwrap_or(self.state_if_unlisted()).may_lack_part {
             return Ok(());
         }
         require_blocking_allowed("a temporary file that may lack a part")?;
-        let published = self.records.child(at.dir, &at.name);
+        let published = self.store.records.child(at.dir, &at.name);
         let mut files = own.map(|own| own.node).into_iter().chain(published);
-        let Some(id) = files.find(|id| self.records.is_regular_file(*id)) else { return Ok(()) };
+        let Some(id) = files.find(|id| self.store.records.is_regular_file(*id)) else { return Ok(()) };
         let why = "a temporary file was not renamed, since an earlier part of it may have been dropped";
         log::info!("{why}");
-        if put.is_none() || self.records.keeps_closed_values(id) || self.records.is_pinned(id) {
+        if put.is_none() || self.store.records.keeps_closed_values(id) || self.store.records.is_pinned(id) {
             return Err(Error::new(Kind::NotFound, why));
         }
         stall!("rename.refused");
         // The timer may have published `own` meanwhile, so the name is looked up again.
-        self.writes.staged_under_name(at.dir, &*at.name).iter().for_each(|writing| self.discard(writing));
-        if self.records.child(at.dir, &at.name).is_some() {
-            self.namespace.unlink(at.dir, &at.name)?;
+        self.shared
+            .writes
+            .staged_under_name(at.dir, &*at.name)
+            .iter()
+            .for_each(|writing| self.discard(writing));
+        if self.store.records.child(at.dir, &at.name).is_some() {
+            self.store.namespace.unlink(at.dir, &at.name)?;
         }
         self.stop_tracking_temp_file(at);
-        self.cache.invalidate_listing(at.dir);
-        self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
+        self.shared.cache.invalidate_listing(at.dir);
+        self.shared.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
         Err(Error::new(Kind::NotFound, why))
     }
 }

@@ -17,7 +17,7 @@ use crate::store::NodeId;
 impl ValuePublisher {
     /// Whether every close and every change of a name syncs.
     pub(crate) fn has_fsync_durability(&self) -> bool {
-        self.store_settings.durability == Durability::Fsync
+        self.store.settings.durability == Durability::Fsync
     }
 
     /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close passes `false`
@@ -40,7 +40,7 @@ impl ValuePublisher {
         if writing.is_staged() && !writing.integrity.has_failed() {
             self.overtake_earlier_closes(writing, finished)?;
         }
-        let mut staged = self.writes.lock_value_once_name_is_free(writing.node, &writing.staged);
+        let mut staged = self.shared.writes.lock_value_once_name_is_free(writing.node, &writing.staged);
         writing.wait_for_acknowledged_writes();
         if !still_open
             && staged.is_staged()
@@ -52,7 +52,11 @@ impl ValuePublisher {
         }
         if !staged.is_staged() {
             let ends = !still_open && staged.is_published();
-            return if ends { self.writer.end_edit_of_published(&staged).map(|()| None) } else { Ok(None) };
+            return if ends {
+                self.store.writer.end_edit_of_published(&staged).map(|()| None)
+            } else {
+                Ok(None)
+            };
         }
         let is_created_by_path =
             writing.state(|write| write.inode == WrittenInode::Created { by_key: false });
@@ -61,7 +65,7 @@ impl ValuePublisher {
         let still_open =
             still_open && writing.state(|write| write.is_open() || !write.is_closed_awaiting_rename());
         let at = writing.target_name();
-        let published = self.writer.publish(&mut staged, still_open);
+        let published = self.store.writer.publish(&mut staged, still_open);
         if published.is_ok() {
             stall!("close.published");
             writing.apply_event(WriteEvent::Committed);
@@ -77,20 +81,23 @@ impl ValuePublisher {
             }
             Err(e) => return fail(e),
         };
-        self.cache.invalidate_listing(at.dir);
-        if self.tree.may_any_key_expire() && writing.state(|write| write.is_temporary) {
+        self.shared.cache.invalidate_listing(at.dir);
+        if self.store.tree.may_any_key_expire() && writing.state(|write| write.is_temporary) {
             // The kernel has cached the temporary file's attributes without regard to the value's time to live.
-            self.cache.invalidate_attributes(writing.node);
+            self.shared.cache.invalidate_attributes(writing.node);
         }
         // The kernel may have cached the name as the replaced inode, or as missing unless its own CREATE made the entry.
-        let created_here = self.opens.open_inode_of(writing.node).is_some() && is_created_by_path;
+        let created_here = self.shared.opens.open_inode_of(writing.node).is_some() && is_created_by_path;
         let stale = (replaced.is_some() || !created_here).then_some(at);
         if writing.state(|write| write.is_synced)
             && !self.has_fsync_durability()
-            && let Err(e) =
-                self.attributes.sync_value(writing.node, writing.file.file_after_write_blocking(), false)
+            && let Err(e) = self.store.attributes.sync_value(
+                writing.node,
+                writing.file.file_after_write_blocking(),
+                false,
+            )
         {
-            self.cache.run_after_entry_invalidated(stale, || ());
+            self.shared.cache.run_after_entry_invalidated(stale, || ());
             return Err(e);
         }
         Ok(stale)
@@ -114,7 +121,7 @@ impl ValuePublisher {
     /// Publishes a value outside any request of its writer, so an error is only logged.
     pub(crate) fn publish_logging_errors(&self, writing: &PendingWrite) {
         match self.publish(writing, true) {
-            Ok(stale) => self.cache.run_after_entry_invalidated(stale, || ()),
+            Ok(stale) => self.shared.cache.run_after_entry_invalidated(stale, || ()),
             Err(e) => log::info!("a value was not published: {e}"),
         }
     }
@@ -125,7 +132,12 @@ impl ValuePublisher {
         let yields = |key: &NodeId| {
             writing.state(|write| rules::empty_write_yields_to_value(write, *key)) && writing.is_empty()
         };
-        match self.records.child(at.dir, &at.name).filter(yields).map_or(Ok(None), |key| self.tree.attr(key))
+        match self
+            .store
+            .records
+            .child(at.dir, &at.name)
+            .filter(yields)
+            .map_or(Ok(None), |key| self.store.tree.attr(key))
         {
             Err(e) if e.kind() == Kind::NotFound => Ok(false),
             key => Ok(key?.is_some_and(|key| key.attr.size_bytes > 0)),
@@ -137,20 +149,22 @@ impl ValuePublisher {
     fn empty_written_file_in_place(&self, writing: &PendingWrite) -> Result<bool> {
         let Some(old) = writing.state(|write| write.inode.overwritten_node()) else { return Ok(false) };
         let at = writing.target_name();
-        let is_log = self.opens.open_inode_of(old).is_some_and(|open| open.is_written_in_place())
-            && self.records.child(at.dir, &at.name) == Some(old)
+        let is_log = self.shared.opens.open_inode_of(old).is_some_and(|open| open.is_written_in_place())
+            && self.store.records.child(at.dir, &at.name) == Some(old)
             && writing.is_empty()
             && !writing.integrity.has_failed();
         if !is_log {
             return Ok(false);
         }
         require_blocking_allowed("emptying a file")?;
-        if let Err(e) = self.editor.truncate(old, 0) {
+        if let Err(e) = self.store.editor.truncate(old, 0) {
             log::debug!("a file is replaced, since it cannot be emptied: {e}");
             return Ok(false);
         }
-        self.cache.invalidate_attributes(old);
-        self.cache.queue_awaited_invalidation(Invalidation::Inode { ino: self.inodes.number(old) });
+        self.shared.cache.invalidate_attributes(old);
+        self.shared
+            .cache
+            .queue_awaited_invalidation(Invalidation::Inode { ino: self.shared.inodes.number(old) });
         Ok(true)
     }
 
@@ -164,18 +178,18 @@ impl ValuePublisher {
     pub(crate) fn discard(&self, writing: &PendingWrite) {
         if writing.state(WriteState::hides_old_value) {
             let dir = writing.target_name().dir;
-            self.tree.update_dir_times_for_create(dir);
-            self.cache.invalidate_listing(dir);
+            self.store.tree.update_dir_times_for_create(dir);
+            self.shared.cache.invalidate_listing(dir);
         }
         let mut staged = writing.staged.lock();
-        self.counters.abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);
+        self.store.counters.abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);
         staged.discard();
         let is_cached = !staged.is_published() && writing.state(|w| w.is_temporary && w.is_staged());
         writing.apply_event(if staged.is_published() { WriteEvent::Committed } else { WriteEvent::Dropped });
         drop(staged);
         if is_cached {
             let at = writing.target_name();
-            self.cache.invalidate_attributes_and_entry(at.dir, at.name, writing.node);
+            self.shared.cache.invalidate_attributes_and_entry(at.dir, at.name, writing.node);
         }
     }
 }

@@ -35,7 +35,7 @@ impl ValuePublisher {
         self.fail_staged_rivals(writing, &e);
         let at = writing.target_name();
         let is_rival = |id: &_| writing.state(|write| write.rivals.contains(id));
-        if let Some(part) = self.records.child(at.dir, &at.name).filter(is_rival) {
+        if let Some(part) = self.store.records.child(at.dir, &at.name).filter(is_rival) {
             self.drop_value_unless_kept(&at, part);
         }
         Err(e)
@@ -43,7 +43,7 @@ impl ValuePublisher {
 
     fn fail_staged_rivals(&self, writing: &PendingWrite, cause: &Error) {
         let at = writing.target_name();
-        for other in self.writes.staged_under_name(at.dir, &*at.name) {
+        for other in self.shared.writes.staged_under_name(at.dir, &*at.name) {
             if writing.state(|write| write.rivals.contains(&other.node)) {
                 other.integrity.mark_failed_with_cause(cause);
             }

@@ -41,18 +41,20 @@ impl NameResolver {
     ) -> Result<bool> {
         let who = caller.who;
         let id = self.access.look_up_key_if_dirs_searchable(caller, key)?;
-        if self.lifetimes.has_expired(id) {
+        if self.store.lifetimes.has_expired(id) {
             return Err(Error::no_key());
         }
-        if !self.lifetimes.is_known_to_be_readable_by(id, &caller.credentials) {
+        if !self.store.lifetimes.is_known_to_be_readable_by(id, &caller.credentials) {
             let attr = self.view.attr_of(id, who)?.attr;
             if is_use {
                 require_permissions(&caller.credentials, READ, &attr, self.access.access_acl(who, id)?)?;
             }
         }
         if is_use {
-            self.hits.record_use_without_hit(id, self.opens.processes.opener_for_eviction_order(who));
+            self.store
+                .hits
+                .record_use_without_hit(id, self.shared.opens.processes.opener_for_eviction_order(who));
         }
-        self.attributes.has_ttl(id)
+        self.store.attributes.has_ttl(id)
     }
 }

@@ -37,18 +37,18 @@ impl NameResolver {
 
     fn dispatch_lookup(self: &Arc<Self>, who: Caller, request: ParentInodeAndName, reply: ReplyEntry) {
         let ParentInodeAndName { parent, name } = request;
-        match self.inodes.classify_number(parent) {
-            NodeOrVirtualInode::Node(dir) if self.inodes.is_reserved_name(dir, &name) => {
+        match self.shared.inodes.classify_number(parent) {
+            NodeOrVirtualInode::Node(dir) if self.shared.inodes.is_reserved_name(dir, &name) => {
                 let attr = self
                     .virtual_files
-                    .virtual_attr(VirtualIno::directory(self.inodes.tenant_slot_of_directory(dir)));
+                    .virtual_attr(VirtualIno::directory(self.shared.inodes.tenant_slot_of_directory(dir)));
                 reply.answer(Ok(AttrWithTtl::uncached(attr)));
             }
             NodeOrVirtualInode::Node(dir) => {
                 self.lookup_store_entry(who, EntryName { dir, name }, CACHE_TTL, reply)
             }
             NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => {
-                self.cache.count_cached_by_key_name(parent, &name);
+                self.shared.cache.count_cached_by_key_name(parent, &name);
                 match self.access.resolve_by_key_name(who, v, &name, SEARCH) {
                     Ok(at) => self.lookup_store_entry(who, at, ZERO_TTL, reply),
                     Err(e) => reply.answer(Err(e)),
@@ -70,7 +70,7 @@ impl NameResolver {
 
     /// Answers the LOOKUP of a name. The kernel may cache the answer for at most `ttl`.
     fn lookup_store_entry(self: &Arc<Self>, who: Caller, at: EntryName, ttl: Duration, reply: ReplyEntry) {
-        let mut unseen = self.writes.writes_creating_new_key(at.dir, &*at.name);
+        let mut unseen = self.shared.writes.writes_creating_new_key(at.dir, &*at.name);
         unseen.retain(|writing| who.tid != 0 && writing.visibility(who) == StagedFileVisibility::Hidden);
         let look = move |resolver: &Arc<Self>| {
             let plan = SchedulingPlan {
@@ -80,10 +80,10 @@ impl NameResolver {
             let run = move |resolver: &Arc<Self>, _: &_| {
                 let found = resolver.resolve_for_estale_retry(who, at.dir, &at.name)?;
                 if found.is_negative_entry() {
-                    resolver.cache.count_negative_entry(at.dir, &at.name);
+                    resolver.shared.cache.count_negative_entry(at.dir, &at.name);
                 }
                 let may_cache = !found.is_negative_entry()
-                    || resolver.hits.note_miss_and_decide_negative_cache(who.tid, at.dir, &at.name);
+                    || resolver.store.hits.note_miss_and_decide_negative_cache(who.tid, at.dir, &at.name);
                 Ok(found.with_ttl_capped(if may_cache { ttl } else { ZERO_TTL }))
             };
             resolver.scheduler.schedule(resolver, plan, reply, run, reply_with_result);
@@ -93,7 +93,7 @@ impl NameResolver {
         }
         // A new file is hidden from this caller. Ask /proc whether it was started to read that file, or is unlinking it.
         let resolver = Arc::clone(self);
-        self.workers.run_job_blocked_on_another_request(move || {
+        self.shared.workers.run_job_blocked_on_another_request(move || {
             for writing in unseen {
                 writing.admit_reader_named_in_command_line(who);
                 writing.note_if_caller_unlinks_presized_file(who);
@@ -104,8 +104,8 @@ impl NameResolver {
 
     /// The entry that this caller sees under a name. If there is one, its node's lookup count is raised.
     pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<AttrWithTtl> {
-        self.inodes.resolve_inherited_directory_name(dir, name);
-        let written = self.writes.staged_under_name(dir, name);
+        self.shared.inodes.resolve_inherited_directory_name(dir, name);
+        let written = self.shared.writes.staged_under_name(dir, name);
         let has_own_inode = |write: &WriteState| write.hides_old_value() && !write.uses_old_values_inode();
         let visible = written.iter().rfind(|writing| {
             (writing.is_for_new_key() || writing.state(has_own_inode))
@@ -123,22 +123,24 @@ impl NameResolver {
             writing.state(|write| write.hides_old_value() && !write.shows_name_while_held())
                 && !writing.is_opener(who)
         });
-        let mut child = self.records.child(dir, name).filter(|_| !is_outdated);
-        while let Some(id) = child.filter(|id| !self.lifetimes.has_expired(*id)) {
+        let mut child = self.store.records.child(dir, name).filter(|_| !is_outdated);
+        while let Some(id) = child.filter(|id| !self.store.lifetimes.has_expired(*id)) {
             match self.view.count_lookup_and_get_attr(who, id) {
                 // Only the `by-key` directory lists this key. An unlink would not invalidate this path, so forbid caching.
-                Ok(found) if !self.tree.is_entry_of(id, dir) => return Ok(found.with_ttl_capped(ZERO_TTL)),
+                Ok(found) if !self.store.tree.is_entry_of(id, dir) => {
+                    return Ok(found.with_ttl_capped(ZERO_TTL));
+                }
                 Ok(found) => return Ok(found.with_ttl_capped(ttl)),
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
                 // The value was replaced just now. The key never went missing, so try its new node.
-                Err(_) => child = self.records.child(dir, name).filter(|now| *now != id),
+                Err(_) => child = self.store.records.child(dir, name).filter(|now| *now != id),
             }
         }
         let ttl = ttl.min(ttl_if_kernel_can_invalidate(FuseKernelFeature::MissInvalidation));
         // Cache no miss for an expired key: it exists until deleted, and its changes invalidate no negative entry.
         Ok(AttrWithTtl {
             attr: negative_entry_attr(),
-            ttl: if self.tree.is_absent_rather_than_hidden(dir, name) { ttl } else { ZERO_TTL },
+            ttl: if self.store.tree.is_absent_rather_than_hidden(dir, name) { ttl } else { ZERO_TTL },
         })
     }
 
@@ -159,7 +161,7 @@ impl NameResolver {
         };
         let flags =
             if let RetriedCallKind::Open(flags) = call { flags } else { OpenFileFlags(libc::O_RDONLY) };
-        if let Some((own, id)) = self.retries.reserved_overwrite(who)
+        if let Some((own, id)) = self.shared.retries.reserved_overwrite(who)
             && own.target_name() == at
             && may_open(&own, flags)
         {
@@ -168,7 +170,7 @@ impl NameResolver {
                 .with_raised_count(id, || self.view.attr_of_pending_write(id, &own))
                 .inspect(|_| self.tickets.end_retry_lookup(who, Some(at), Some(id), None));
         }
-        let written = self.writes.staged_under_name(dir, name);
+        let written = self.shared.writes.staged_under_name(dir, name);
         // Only the opener can open a held value by its name. Any other open misses, and with O_CREAT becomes a CREATE.
         let hides = |writing: &Arc<PendingWrite>| {
             writing.state(WriteState::hides_old_value) && (flags.truncates() || !writing.is_opener(who))
@@ -189,7 +191,7 @@ impl NameResolver {
             FileType::Symlink => RecordKind::Symlink,
             _ => return Ok(seen),
         };
-        let node = (!seen.is_negative_entry()).then(|| self.inodes.node_or_invalid_id(seen.attr.ino));
+        let node = (!seen.is_negative_entry()).then(|| self.shared.inodes.node_or_invalid_id(seen.attr.ino));
         let keep_open = |id| {
             self.keep_value_open_for_retry(who, id, kind)
                 .inspect_err(|_| self.lookups.lower_count_and_clean_up(id, 1))
@@ -206,21 +208,23 @@ impl NameResolver {
         node: NodeId,
         kind: RecordKind,
     ) -> Result<Option<ValueKeptOpenForRetry>> {
-        if let Some(open) = self.opens.open_inode_of(node).filter(|_| self.tree.is_unpublished_value(node)) {
+        if let Some(open) =
+            self.shared.opens.open_inode_of(node).filter(|_| self.store.tree.is_unpublished_value(node))
+        {
             let seen =
                 open.writing.as_ref().map_or(StagedFileVisibility::Hidden, |writing| writing.visibility(who));
             let file = Arc::clone(open.file.file_without_waiting());
             let tenant_epoch = Arc::clone(&open.tenant_epoch);
             return Ok(Some(ValueKeptOpenForRetry { node, kind, file, tenant_epoch, staged: Some(seen) }));
         }
-        if self.records.is_in_legacy_directory(node) || self.reader.needs_verification_before_use(node) {
+        if self.store.records.is_in_legacy_directory(node)
+            || self.store.reader.needs_verification_before_use(node)
+        {
             return Ok(None);
         }
-        match self
-            .records
-            .tenant_epoch_of(node)
-            .and_then(|tenant_epoch| Ok((tenant_epoch, self.attributes.open_record_for_attributes(node)?)))
-        {
+        match self.store.records.tenant_epoch_of(node).and_then(|tenant_epoch| {
+            Ok((tenant_epoch, self.store.attributes.open_record_for_attributes(node)?))
+        }) {
             Ok((tenant_epoch, file)) => Ok(file.map(|file| ValueKeptOpenForRetry {
                 node,
                 kind,
@@ -235,12 +239,16 @@ impl NameResolver {
 
     /// READLINK. For a link that was replaced just now, this returns either the old target or the new one.
     pub(crate) fn readlink(self: &Arc<Self>, who: Caller, ino: INodeNo) -> Result<Vec<u8>> {
-        let id = self.inodes.node(ino)?;
+        let id = self.shared.inodes.node(ino)?;
         let is_gone = |e: &Error| e.kind() == Kind::NotFound;
-        self.reader.read_link(id).or_else(|e| {
-            match (self.retries.valid_value_kept_open(who, id), self.tree.replacing_node_of_same_kind(id)) {
+        self.store.reader.read_link(id).or_else(|e| {
+            match (
+                self.shared.retries.valid_value_kept_open(who, id),
+                self.store.tree.replacing_node_of_same_kind(id),
+            ) {
                 (Some(link), _) if is_gone(&e) => crate::os::read_all(&link.file),
                 (_, Some(next)) if is_gone(&e) => self
+                    .store
                     .reader
                     .read_link(next)
                     .map_err(|e| if is_gone(&e) { Error::retryable_after_lost_race() } else { e }),
@@ -268,7 +276,7 @@ impl NameResolver {
         fh: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        let id = match self.inodes.classify_number(ino) {
+        let id = match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => id,
             NodeOrVirtualInode::Virtual(v) => {
                 return reply.attr(&ZERO_TTL, &self.virtual_files.virtual_attr(v));
@@ -277,7 +285,7 @@ impl NameResolver {
         let run = move |resolver: &Arc<Self>, _: &_| {
             // The GETATTR of an lseek or a read has a handle, which tells the new value from the old one on a shared inode.
             // These calls need only the length. The GETATTR of an fstat has no handle.
-            let handle = fh.and_then(|fh| resolver.opens.handle(fh.0));
+            let handle = fh.and_then(|fh| resolver.shared.opens.handle(fh.0));
             let written = handle.as_ref().and_then(|h| {
                 h.writing.as_ref().filter(|w| h.is_overwriting_through_old_inode() || w.is_staged())
             });
@@ -314,7 +322,7 @@ impl NameResolver {
         who: Caller,
         ino: INodeNo,
     ) -> Result<AttrWithTtl> {
-        match self.inodes.inherited().node_of_open_file(ino.0).map(|id| self.view.attr_of(id, who)) {
+        match self.shared.inodes.inherited().node_of_open_file(ino.0).map(|id| self.view.attr_of(id, who)) {
             Some(Ok(found)) => Ok(AttrWithTtl::uncached(FileAttr { ino, ..found.attr })),
             Some(Err(e)) if e.is_of_disk() => Err(e),
             _ => Err(self.tickets.request_retry(who, NOWHERE)),
@@ -323,7 +331,7 @@ impl NameResolver {
 
     /// access(2) for root, who may do anything except execute a file that has no execute bit.
     pub(crate) fn check_root_access(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
-        let NodeOrVirtualInode::Node(id) = self.inodes.classify_number(ino) else { return Ok(()) };
+        let NodeOrVirtualInode::Node(id) = self.shared.inodes.classify_number(ino) else { return Ok(()) };
         let attr = self.view.attr_of(id, who)?.attr;
         if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
             return Err(Error::new(Kind::AccessDenied, "the file has no execute permission"));

@@ -1,6 +1,4 @@
-//! `NameResolver` answers look-ups, listings and GETATTR. It owns no state, and may call the components `RecordLender`,
-//! `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`, `EstaleRetryTracker`, `AccessControl`, `NodeView` and
-//! `LookupCounter`.
+//! `NameResolver` answers look-ups, listings and GETATTR. It owns no state.
 
 mod find;
 mod lookup;
@@ -11,26 +9,15 @@ use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
 use crate::fuse::cut_off::DescriptorRevoker;
-use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::loads::RecordLender;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::PendingWriteTable;
-use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
-use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
+use crate::fuse::shared::Shared;
 use crate::fuse::tickets::EstaleRetryTracker;
 use crate::fuse::virtual_files::VirtualFiles;
-use crate::store::attributes::AttributeWriter;
-use crate::store::disk::Disk;
-use crate::store::hits::HitCounter;
-use crate::store::lifetimes::KeyLifetimes;
-use crate::store::reading::ValueReader;
-use crate::store::records::Records;
-use crate::store::tree::KeyTree;
-use crate::workers::Workers;
+use crate::store::Store;
 
 /// Serves the requests of a path walk, and listings.
 pub(super) struct NameResolver {
@@ -43,19 +30,8 @@ pub(super) struct NameResolver {
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
-    retries: Arc<EstaleRetryTable>,
-    writes: Arc<PendingWriteTable>,
-    opens: Arc<OpenFileTable>,
-    workers: Arc<Workers>,
-    cache: Arc<KernelCache>,
-    inodes: Arc<InodeNumberMap>,
-    attributes: Arc<AttributeWriter>,
-    reader: Arc<ValueReader>,
-    hits: Arc<HitCounter>,
-    tree: Arc<KeyTree>,
-    lifetimes: Arc<KeyLifetimes>,
-    records: Arc<Records>,
-    disk: Arc<Disk>,
+    shared: Arc<Shared>,
+    store: Arc<Store>,
 }
 
 impl Scheduled for NameResolver {
@@ -66,15 +42,9 @@ impl Scheduled for NameResolver {
 
 impl NameResolver {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &crate::store::Store,
-        inodes: &Arc<InodeNumberMap>,
-        cache: &Arc<KernelCache>,
-        workers: &Arc<Workers>,
-        opens: &Arc<OpenFileTable>,
-        writes: &Arc<PendingWriteTable>,
-        retries: &Arc<EstaleRetryTable>,
+        store: &Arc<Store>,
+        shared: &Arc<Shared>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
@@ -85,7 +55,7 @@ impl NameResolver {
         lender: &Arc<RecordLender>,
     ) -> Arc<Self> {
         Arc::new(NameResolver {
-            is_stand_in: store.base.disk.is_stand_in_store(),
+            is_stand_in: store.disk.is_stand_in_store(),
             lender: Arc::clone(lender),
             revoker: Arc::clone(revoker),
             virtual_files: Arc::clone(virtual_files),
@@ -94,19 +64,8 @@ impl NameResolver {
             access: Arc::clone(access),
             view: Arc::clone(view),
             lookups: Arc::clone(lookups),
-            retries: Arc::clone(retries),
-            writes: Arc::clone(writes),
-            opens: Arc::clone(opens),
-            workers: Arc::clone(workers),
-            cache: Arc::clone(cache),
-            inodes: Arc::clone(inodes),
-            attributes: Arc::clone(&store.attributes),
-            reader: Arc::clone(&store.reader),
-            hits: Arc::clone(&store.hits),
-            tree: Arc::clone(&store.tree),
-            lifetimes: Arc::clone(&store.lifetimes),
-            records: Arc::clone(&store.records),
-            disk: Arc::clone(&store.base.disk),
+            shared: Arc::clone(shared),
+            store: Arc::clone(store),
         })
     }
 }

@@ -43,8 +43,8 @@ struct UnpublishedDirEntry {
 impl NameResolver {
     /// Serves READDIR and READDIRPLUS. They first wait for any pending last closes of files written in the directory.
     pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: ReaddirReply) {
-        let dir = self.inodes.node(ino).ok();
-        let written_in = match self.inodes.classify_number(ino) {
+        let dir = self.shared.inodes.node(ino).ok();
+        let written_in = match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => {
                 self.access.directory_of_keys_without_path(v).ok()
             }
@@ -59,12 +59,12 @@ impl NameResolver {
                 // may be skipped.
                 let is_slow = matches!(reply, ReaddirReply::Plus(_))
                     || offset == 0
-                    || resolver.tree.may_any_key_expire()
-                    || matches!(resolver.inodes.classify_number(ino), NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory())
-                    || dir.is_some_and(|dir| !resolver.writes.writes_creating_new_key(dir, None).is_empty());
+                    || resolver.store.tree.may_any_key_expire()
+                    || matches!(resolver.shared.inodes.classify_number(ino), NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory())
+                    || dir.is_some_and(|dir| !resolver.shared.writes.writes_creating_new_key(dir, None).is_empty());
                 let lister = Arc::clone(resolver);
                 let list = move || lister.answer_listing(who, ino, offset, reply);
-                if is_slow { resolver.workers.run_job_of_kind(PoolJobKind::Lookup, list) } else { list() }
+                if is_slow { resolver.shared.workers.run_job_of_kind(PoolJobKind::Lookup, list) } else { list() }
             },
         );
     }
@@ -74,15 +74,15 @@ impl NameResolver {
         let mut page = ReaddirReplyBuffer::new(reply, offset);
         let listed = self.fill_listing(who, ino, offset, &mut page);
         page.finish(who.request);
-        let NodeOrVirtualInode::Node(dir) = self.inodes.classify_number(ino) else {
+        let NodeOrVirtualInode::Node(dir) = self.shared.inodes.classify_number(ino) else {
             return page.reply.send(listed);
         };
-        self.cache.note_listed_entries(dir, page.at, &page.entries);
-        if !page.entries.is_empty() || self.cache.end_listing(dir, who.tid, page.at) {
+        self.shared.cache.note_listed_entries(dir, page.at, &page.entries);
+        if !page.entries.is_empty() || self.shared.cache.end_listing(dir, who.tid, page.at) {
             return page.reply.send(listed);
         }
-        Arc::clone(&self).workers.run_job_of_kind(PoolJobKind::Lookup, move || {
-            self.cache.drop_first_page_of_listing(ino);
+        Arc::clone(&self).shared.workers.run_job_of_kind(PoolJobKind::Lookup, move || {
+            self.shared.cache.drop_first_page_of_listing(ino);
             page.reply.send(listed);
         });
     }
@@ -95,22 +95,23 @@ impl NameResolver {
         offset: u64,
         reply: &mut ReaddirReplyBuffer,
     ) -> Result<()> {
-        let (dir, above, early) = match self.inodes.classify_number(ino) {
+        let (dir, above, early) = match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => {
-                self.cache.note_readdir(id, who.tid, offset);
-                let above = self.tree.parent(id).ok().filter(|_| id != self.inodes.mount_root_node());
+                self.shared.cache.note_readdir(id, who.tid, offset);
+                let above =
+                    self.store.tree.parent(id).ok().filter(|_| id != self.shared.inodes.mount_root_node());
                 (
                     id,
-                    self.inodes.number(above.unwrap_or(self.inodes.mount_root_node())),
+                    self.shared.inodes.number(above.unwrap_or(self.shared.inodes.mount_root_node())),
                     self.note_listing_and_get_unpublished(who, id),
                 )
             }
             NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => {
                 let keys = self.access.directory_of_keys_without_path(v)?;
-                self.tree.note_listed(keys);
+                self.store.tree.note_listed(keys);
                 // The kernel must not cache the listing of `by-key`, because nothing invalidates it when keys change.
-                self.cache.drop_first_page_of_listing(ino);
-                (keys, self.inodes.virtual_ino(v.parent_directory()), Vec::new())
+                self.shared.cache.drop_first_page_of_listing(ino);
+                (keys, self.shared.inodes.virtual_ino(v.parent_directory()), Vec::new())
             }
             NodeOrVirtualInode::Virtual(v) => {
                 let mut rows =
@@ -127,8 +128,8 @@ impl NameResolver {
             }
         };
         // The root's cookies are invalid under the next daemon, since each start may find the tenants in another order.
-        let cookies = self.inodes.daemon_of_readdir_cookies(dir);
-        let by_key = self.inodes.untagged_virtual_file_number(ino).is_some();
+        let cookies = self.shared.inodes.daemon_of_readdir_cookies(dir);
+        let by_key = self.shared.inodes.untagged_virtual_file_number(ino).is_some();
         reply.at = if is_untagged(offset) {
             offset
         } else {
@@ -149,13 +150,13 @@ impl NameResolver {
             else {
                 return false;
             };
-            let bare = FileAttr { ino: self.inodes.number(node), kind, ..negative_entry_attr() };
+            let bare = FileAttr { ino: self.shared.inodes.number(node), kind, ..negative_entry_attr() };
             let seen = match reply.reply {
                 ReaddirReply::Plain(_) => {
                     return reply.add_entry_or_report_full(cookie, &shown, &bare, ZERO_TTL);
                 }
                 // While the disk has failed, lookups fail. The kernel may cache the listing for longer, so keep the entry.
-                ReaddirReply::Plus(_) if self.disk.is_disk_failed() => {
+                ReaddirReply::Plus(_) if self.store.disk.is_disk_failed() => {
                     self.attr_for_unreadable_entry(node, bare)
                 }
                 ReaddirReply::Plus(_) => {
@@ -167,18 +168,18 @@ impl NameResolver {
                 return false;
             };
             if by_key {
-                self.cache.count_cached_by_key_name(ino, &shown);
+                self.shared.cache.count_cached_by_key_name(ino, &shown);
             }
             let is_full =
                 reply.add_entry_or_report_full(cookie, &shown, &attr, if by_key { ZERO_TTL } else { ttl });
             if is_full {
                 // The entry did not fit, so the kernel will send no FORGET for it.
-                self.lookups.lower_count_and_clean_up(self.inodes.node_or_invalid_id(attr.ino), 1);
+                self.lookups.lower_count_and_clean_up(self.shared.inodes.node_or_invalid_id(attr.ino), 1);
             }
             is_full
         };
         loop {
-            let batch = self.tree.list(dir, at.max(FIRST_COOKIE - 1), LISTING_BATCH_ENTRIES)?;
+            let batch = self.store.tree.list(dir, at.max(FIRST_COOKIE - 1), LISTING_BATCH_ENTRIES)?;
             for ListEntry { cookie, node, kind, name, expired } in batch.iter() {
                 while let Some(entry) = early.next_if(|entry| entry.cookie <= cookie) {
                     // An unpublished entry with the same cookie was published just now, and is added below.
@@ -210,17 +211,17 @@ impl NameResolver {
 
     /// Notes that a directory is listed, and returns its unpublished new files that this caller may see, in cookie order.
     fn note_listing_and_get_unpublished(&self, who: Caller, id: NodeId) -> Vec<UnpublishedDirEntry> {
-        self.cache.note_listing_cached(id);
-        let created = self.writes.writes_creating_new_key(id, None);
+        self.shared.cache.note_listing_cached(id);
+        let created = self.shared.writes.writes_creating_new_key(id, None);
         let mut early = BTreeMap::new();
         if !created.is_empty() {
-            self.cache.drop_listing_read_during_create(id);
+            self.shared.cache.drop_listing_read_during_create(id);
         }
         for writing in created {
             let name = writing.target_name().name;
             if writing.visibility(who) != StagedFileVisibility::Hidden
-                && self.records.child(id, &name).is_none()
-                && let Ok(cookie) = self.tree.readdir_cookie_of(writing.node)
+                && self.store.records.child(id, &name).is_none()
+                && let Ok(cookie) = self.store.tree.readdir_cookie_of(writing.node)
             {
                 // Several writers may be creating the same name, which is listed only once.
                 early.insert(name.clone(), UnpublishedDirEntry { cookie, node: writing.node, name });

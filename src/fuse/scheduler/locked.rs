@@ -39,12 +39,14 @@ impl RequestScheduler {
     ) {
         let [dir, _] = locked.dirs;
         let stage = self
+            .shared
             .locked
             .update_retries_by_thread_if_any(|retries| retries.remove(&locked.who.tid))
             .map(|retry| retry.stage);
         // For a while, a new-looking call may be the retry of the last daemon's ESTALE, and so cannot be retried again.
-        let may_be_inherited = self.inodes.follows_another_daemon()
-            && self.locked.time_since_creation() < self.settings.fence_wait + EXPECTED_RETRY_LIFETIME;
+        let may_be_inherited = self.shared.inodes.follows_another_daemon()
+            && self.shared.locked.time_since_creation()
+                < self.shared.settings.fence_wait + EXPECTED_RETRY_LIFETIME;
         let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
         let is_retry = stage.is_some();
         if may_retry && let Some(backlog) = backlog {
@@ -59,7 +61,7 @@ impl RequestScheduler {
         }
         let waits = plan.waits
             && !matches!(stage, Some(EstaleRetryStage::TimedOut))
-            && !self.locked.has_recent_timeout_in(dir);
+            && !self.shared.locked.has_recent_timeout_in(dir);
         let answer = move |component: &Arc<Component>, reply: R, done: Result<T>| match done {
             // A removal that overtakes the request causes an ESTALE, which also uses up the kernel's one retry of the call.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
@@ -79,9 +81,10 @@ impl RequestScheduler {
             done => {
                 if waits && done.as_ref().is_err_and(|e| e.kind() == Kind::Busy) {
                     let scheduler = component.scheduler();
-                    scheduler
-                        .locked
-                        .fail_waits_in_directory_until(dir, Instant::now() + scheduler.settings.fence_wait);
+                    scheduler.shared.locked.fail_waits_in_directory_until(
+                        dir,
+                        Instant::now() + scheduler.shared.settings.fence_wait,
+                    );
                 }
                 answer(component, reply, done);
             }
@@ -109,9 +112,10 @@ impl RequestScheduler {
         let opener = Caller { call: locked.call, ..locked.who };
         // To wait without the directory lock, the ESTALE retry needs a known thread id, and must send a request before the
         // kernel takes that lock. A call that reaches a stand-in store's daemon may have used up its only retry.
-        let can_wait_unlocked = opener.tid != 0 && !self.settings.only_root_sees_it() && !self.is_stand_in;
-        if !self.gate.is_closed() || !can_wait_unlocked {
-            return self.gate.admit_or_hold_open(
+        let can_wait_unlocked =
+            opener.tid != 0 && !self.shared.settings.only_root_sees_it() && !self.is_stand_in;
+        if !self.shared.gate.is_closed() || !can_wait_unlocked {
+            return self.shared.gate.admit_or_hold_open(
                 opener,
                 HeldRequestKind::Create,
                 reply,
@@ -126,10 +130,10 @@ impl RequestScheduler {
 
     /// Notes the expected retry, and returns the ESTALE that makes the kernel drop its locks and walk the path again.
     fn request_retry_to_unlock_dirs(&self, locked: DirectoryLockingRequest, sent: EstaleRetryStage) -> Error {
-        self.locked.expect_retry(locked, sent);
+        self.shared.locked.expect_retry(locked, sent);
         // Without cached attributes, the retry's permission check sends a GETATTR, which can wait without the lock.
-        if let Ok(dir) = self.inodes.node(locked.dirs[0]) {
-            self.cache.invalidate_attributes(dir);
+        if let Ok(dir) = self.shared.inodes.node(locked.dirs[0]) {
+            self.shared.cache.invalidate_attributes(dir);
         }
         Error::new(Kind::Stale, "the call waits without its directory's lock")
     }
@@ -142,13 +146,13 @@ impl RequestScheduler {
         parent: Option<INodeNo>,
         then: impl FnOnce(&Arc<Component>) + Send + 'static,
     ) {
-        let sent = self.locked.update_retries_by_thread_if_any(|retries| {
+        let sent = self.shared.locked.update_retries_by_thread_if_any(|retries| {
             retries.get(&tid)?.stage.is_awaiting_first_request().then(|| retries.remove(&tid))?
         });
         let Some(DirLockingRequestEstaleRetry { locked, stage, .. }) = sent else { return then(component) };
         let walk_on = move |component: &Arc<Component>, stage| {
             let scheduler = component.scheduler();
-            scheduler.locked.expect_retry(locked, stage);
+            scheduler.shared.locked.expect_retry(locked, stage);
             if let call @ RetriedCallKind::Open(_) = locked.call {
                 // Record the retry, so that the OPEN that follows knows that the call has no retry left.
                 scheduler.tickets.request_retry(Caller { call, ..locked.who }, NOWHERE);
@@ -163,7 +167,7 @@ impl RequestScheduler {
             EstaleRetryStage::SentFromGate if is_unlocked => {
                 let component = Arc::clone(component);
                 let opener = Caller { call: locked.call, ..locked.who };
-                self.gate.admit_or_hold_create_retry(opener, move || {
+                self.shared.gate.admit_or_hold_create_retry(opener, move || {
                     walk_on(&component, EstaleRetryStage::Walking)
                 });
             }
@@ -179,7 +183,7 @@ impl RequestScheduler {
         then: impl FnOnce(&Arc<Component>, EstaleRetryStage) + Send + 'static,
     ) {
         let wait = if matches!(obstacle, RequestWaitCause::Fence(_)) {
-            self.settings.fence_wait
+            self.shared.settings.fence_wait
         } else {
             MKDIR_OR_RENAME_PREPARATION_TIMEOUT
         };
@@ -189,19 +193,20 @@ impl RequestScheduler {
             let scheduler = component.scheduler();
             let is_cleared = match &mut obstacle {
                 RequestWaitCause::Fence(dir) => !scheduler
+                    .shared
                     .inodes
                     .node(*dir)
-                    .is_ok_and(|dir| scheduler.tree.does_tenant_refuse_changes(dir)),
+                    .is_ok_and(|dir| scheduler.store.tree.does_tenant_refuse_changes(dir)),
                 // An error of the preparatory step ends the wait. The request then runs, and reports the error itself.
                 RequestWaitCause::Backlog(backlog) => {
-                    scheduler.workers.removal_wait_queue().notify_change();
-                    scheduler.mover.do_step_before_mkdir_or_rename(backlog).unwrap_or(true)
+                    scheduler.shared.workers.removal_wait_queue().notify_change();
+                    scheduler.store.mover.do_step_before_mkdir_or_rename(backlog).unwrap_or(true)
                 }
             };
             let stage = if is_cleared { EstaleRetryStage::Walking } else { EstaleRetryStage::TimedOut };
             then.take_if(|_| is_cleared || is_last).map(|then| then(&component, stage)).is_some()
         };
-        let fences = self.workers.removal_wait_queue();
+        let fences = self.shared.workers.removal_wait_queue();
         // Passing an outdated change count makes the first attempt run at once.
         fences.park(
             fences.change_notification_count().wrapping_sub(1),
@@ -216,7 +221,7 @@ impl RequestScheduler {
         &self,
         DirectoryLockingRequest { dirs, .. }: DirectoryLockingRequest,
     ) -> SchedulingPlan {
-        let waits = dirs.iter().all(|dir| match self.inodes.classify_number(*dir) {
+        let waits = dirs.iter().all(|dir| match self.shared.inodes.classify_number(*dir) {
             NodeOrVirtualInode::Node(id) => id != ROOT,
             NodeOrVirtualInode::Virtual(v) => v.is_by_key_directory(),
         });
@@ -231,14 +236,14 @@ impl RequestScheduler {
     ) -> SchedulingPlan {
         let mut plan = self.plan_under_dir_lock(locked);
         for ParentInodeAndName { parent, name } in names {
-            let NodeOrVirtualInode::Node(dir) = self.inodes.classify_number(*parent) else { continue };
+            let NodeOrVirtualInode::Node(dir) = self.shared.inodes.classify_number(*parent) else { continue };
             // A directory's rename is slow because it counts the entries below the directory.
             let is_slow = |id| {
-                self.reader.is_slow_to_delete(id)
-                    || self.reader.is_change_likely_to_block(id)
-                    || names.len() > 1 && self.records.is_directory(id)
+                self.store.reader.is_slow_to_delete(id)
+                    || self.store.reader.is_change_likely_to_block(id)
+                    || names.len() > 1 && self.store.records.is_directory(id)
             };
-            if plan.on != RunOn::Pool && self.records.child(dir, name).is_some_and(is_slow) {
+            if plan.on != RunOn::Pool && self.store.records.child(dir, name).is_some_and(is_slow) {
                 plan.on = RunOn::Pool;
             }
             plan.after.extend(self.closing_writes_of_name_or_children(locked.who, dir, name));

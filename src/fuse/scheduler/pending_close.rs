@@ -25,7 +25,7 @@ fn keep_closing(who: Caller, mut writes: Vec<Arc<PendingWrite>>) -> Vec<Arc<Pend
 impl RequestScheduler {
     /// The writes that a request for a node's attributes must await: those being closed, and its own if a WRITE is in flight.
     pub(crate) fn writes_to_await(&self, who: Caller, id: NodeId) -> Vec<Arc<PendingWrite>> {
-        let own = self.opens.open_inode_of(id).and_then(|open| open.writing.clone());
+        let own = self.shared.opens.open_inode_of(id).and_then(|open| open.writing.clone());
         let mut closing = self.closing_writes_for_attributes(who, id);
         closing.extend(own.filter(|writing| writing.file.has_write_in_flight()));
         closing
@@ -59,7 +59,7 @@ impl RequestScheduler {
         dir: NodeId,
         name: Option<&[u8]>,
     ) -> Vec<Arc<PendingWrite>> {
-        keep_closing(who, self.writes.staged_under_name(dir, name))
+        keep_closing(who, self.shared.writes.staged_under_name(dir, name))
     }
 
     /// The other writes to `writing`'s key that may be closing. They must end first, since the value closed last wins.
@@ -80,7 +80,7 @@ impl RequestScheduler {
         dir: NodeId,
         name: &[u8],
     ) -> Vec<Arc<PendingWrite>> {
-        let below = self.writes.has_staged().then(|| self.records.child(dir, name)).flatten();
+        let below = self.shared.writes.has_staged().then(|| self.store.records.child(dir, name)).flatten();
         [
             self.closing_writes_at_name(who, dir, Some(name)),
             below.map(|id| self.closing_writes_at_name(who, id, None)).unwrap_or_default(),
@@ -99,7 +99,7 @@ impl RequestScheduler {
             return then(component);
         }
         let component = Arc::clone(component);
-        self.workers.run_job_blocked_on_another_request(move || {
+        self.shared.workers.run_job_blocked_on_another_request(move || {
             for writing in &closing {
                 writing.wait_for_acknowledged_writes();
             }
@@ -107,13 +107,18 @@ impl RequestScheduler {
             let scheduler = component.scheduler();
             scheduler.publisher.wait_for_close(&closing);
             let component = Arc::clone(&component);
-            scheduler.workers.run_job_of_kind(PoolJobKind::Lookup, move || then(&component));
+            scheduler.shared.workers.run_job_of_kind(PoolJobKind::Lookup, move || then(&component));
         });
     }
 
     /// The pending write of a handle, if a WRITE that was answered early has not reached its file yet.
     pub(crate) fn unfinished_write_behind(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
-        self.opens.handle(fh.0)?.pending_write().filter(|writing| writing.file.has_write_in_flight()).cloned()
+        self.shared
+            .opens
+            .handle(fh.0)?
+            .pending_write()
+            .filter(|writing| writing.file.has_write_in_flight())
+            .cloned()
     }
 
     /// Runs a request about a handle once its already answered WRITEs have reached the file. The event loop does not wait.
@@ -126,7 +131,7 @@ impl RequestScheduler {
         let Some(writing) = self.unfinished_write_behind(fh) else { return then(component) };
         let component = Arc::clone(component);
         // Run it as a job that frees space: the request may be a RELEASE, and the awaited write needs no more space.
-        self.workers.run_job_of_kind(PoolJobKind::Free, move || {
+        self.shared.workers.run_job_of_kind(PoolJobKind::Free, move || {
             writing.wait_for_acknowledged_writes();
             drop(writing);
             then(&component);

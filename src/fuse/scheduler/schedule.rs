@@ -102,14 +102,17 @@ impl RequestScheduler {
             });
         }
         // Replacing or deleting a value of an attached Mooncake directory syncs the file that holds it.
-        let may_sync = self.publisher.has_fsync_durability() || self.store_settings.attach.is_some();
+        let may_sync = self.publisher.has_fsync_durability() || self.store.settings.attach.is_some();
         let on = if on == RunOn::Loop && may_sync { RunOn::Pool } else { on };
-        let seen = self.workers.removal_wait_queue().change_notification_count();
+        let seen = self.shared.workers.removal_wait_queue().change_notification_count();
         let done = match on {
             RunOn::LoopIfCached => Some(run_without_blocking(|| run(component, &reply))),
-            RunOn::Loop if self.workers.may_event_loop_modify_store() => {
-                Some(self.workers.disk_wait_history().of(|| run_without_slow_work(|| run(component, &reply))))
-            }
+            RunOn::Loop if self.shared.workers.may_event_loop_modify_store() => Some(
+                self.shared
+                    .workers
+                    .disk_wait_history()
+                    .of(|| run_without_slow_work(|| run(component, &reply))),
+            ),
             RunOn::Loop | RunOn::Pool => None,
         };
         let is_slow = on == RunOn::Pool || on == RunOn::Loop && done.is_some();
@@ -119,7 +122,7 @@ impl RequestScheduler {
             Some(Err(e)) if waits && e.kind() == Kind::Busy => true,
             Some(done) => return finish(component, reply, done),
         };
-        let deadline = Instant::now() + if waits { self.settings.fence_wait } else { Duration::ZERO };
+        let deadline = Instant::now() + if waits { self.shared.settings.fence_wait } else { Duration::ZERO };
         let own = Arc::clone(component);
         let mut unanswered = Some((reply, finish));
         let mut attempt: ParkedJob = Box::new(move |is_last| {
@@ -134,13 +137,13 @@ impl RequestScheduler {
             return self.park_until_removal_ends(seen, deadline, attempt);
         }
         let component = Arc::clone(component);
-        let slow = is_slow.then(|| self.workers.keep_changes_off_event_loop());
-        self.workers.run_job_of_kind(work, move || {
+        let slow = is_slow.then(|| self.shared.workers.keep_changes_off_event_loop());
+        self.shared.workers.run_job_of_kind(work, move || {
             let _slow = slow;
             let scheduler = component.scheduler();
-            let seen = scheduler.workers.removal_wait_queue().change_notification_count();
+            let seen = scheduler.shared.workers.removal_wait_queue().change_notification_count();
             let is_done = if on == RunOn::Loop {
-                scheduler.workers.disk_wait_history().of(|| attempt(!waits))
+                scheduler.shared.workers.disk_wait_history().of(|| attempt(!waits))
             } else {
                 attempt(!waits)
             };
@@ -152,12 +155,12 @@ impl RequestScheduler {
 
     /// Queues a request that a removal has blocked, for retries. The kernel may hold a directory's lock for it meanwhile.
     fn park_until_removal_ends(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
-        let fenced = self.cache.count_request_awaiting_removal();
+        let fenced = self.shared.cache.count_request_awaiting_removal();
         let counted = move |is_last| {
             let _fenced = &fenced;
             attempt(is_last)
         };
-        self.workers.removal_wait_queue().park(seen, deadline, Box::new(counted));
+        self.shared.workers.removal_wait_queue().park(seen, deadline, Box::new(counted));
     }
 
     /// Runs a request once, on the pool.
@@ -169,7 +172,7 @@ impl RequestScheduler {
         run: impl FnOnce(&Arc<Component>) -> Result<T> + Send + 'static,
     ) {
         let component = Arc::clone(component);
-        self.workers.run_job_of_kind(work, move || reply.answer(run(&component)));
+        self.shared.workers.run_job_of_kind(work, move || reply.answer(run(&component)));
     }
 
     /// Runs a request that names its keys without a lookup, and so must itself wait for the values that were just closed.

@@ -23,8 +23,8 @@ impl RequestScheduler {
         finish: impl Finish<Component, R, T>,
     ) {
         let is_kept = move |scheduler: &Self| {
-            scheduler.opens.open_inode_of(id).is_some()
-                || scheduler.retries.valid_value_kept_open(who, id).is_some()
+            scheduler.shared.opens.open_inode_of(id).is_some()
+                || scheduler.shared.retries.valid_value_kept_open(who, id).is_some()
         };
         // If the inode has just lost its key but its file is still open, a second run applies the request to that file.
         let run = move |component: &Arc<Component>, reply: &R| {
@@ -60,8 +60,8 @@ impl RequestScheduler {
             return then();
         }
         let (sender, forgotten) = mpsc::channel::<()>();
-        self.cache.run_after_entry_invalidated(stale, move || drop(sender));
-        self.workers.run_job_blocked_on_another_request(move || {
+        self.shared.cache.run_after_entry_invalidated(stale, move || drop(sender));
+        self.shared.workers.run_job_blocked_on_another_request(move || {
             if forgotten.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
                 log::debug!("a directory is locked; its cached entry is invalidated after the reply");
             }

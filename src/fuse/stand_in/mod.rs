@@ -1,6 +1,5 @@
-//! `StandInRequestFilter` applies the rules in `control/stand_in.rs` to requests, while a *stand-in* replaces the real store.
-//! It owns the threads that it has sent into a retry.
-//! It may call the component `AccessControl`.
+//! `StandInRequestFilter` applies the rules in `control/stand_in.rs` to requests, while a *stand-in* replaces the real
+//! store. It owns the threads that it has sent into a retry.
 //!
 //! The kernel may cache nothing of a stand-in, so each path walk reaches the daemon. A call that must wait does so in
 //! the first request of its walk. It holds no directory's lock there, behind which gets would queue.
@@ -15,22 +14,15 @@ use std::sync::Arc;
 use fuser::Errno;
 use parking_lot::Mutex;
 
-use crate::config::MountSettings;
 use crate::control::stand_in::{RequestKind, RequestTargetKind, StandInTreatment, look_up_treatment};
 use crate::fuse::access::AccessControl;
 use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::reply::errno;
-use crate::fuse::takeover::held::RequestsHeldForNextDaemon;
+use crate::fuse::shared::Shared;
 use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::os::kernel::{self, FuseKernelFeature};
-use crate::store::disk::Disk;
-use crate::store::records::Records;
-use crate::store::stand_in::StandInTransfer;
-use crate::store::tree::KeyTree;
-use crate::workers::Workers;
+use crate::store::Store;
 
 pub(super) use subject::RequestTarget;
 
@@ -45,46 +37,19 @@ pub(super) struct StandInRequestFilter {
     /// The IDs of the client threads that got ESTALE. The first request of each thread's retry is held back.
     retrying: Mutex<HashSet<u32>>,
     access: Arc<AccessControl>,
-    held: Arc<RequestsHeldForNextDaemon>,
-    workers: Arc<Workers>,
-    cache: Arc<KernelCache>,
-    inodes: Arc<InodeNumberMap>,
-    settings: Arc<MountSettings>,
-    stand_in_state: Arc<StandInTransfer>,
-    tree: Arc<KeyTree>,
-    records: Arc<Records>,
-    disk: Arc<Disk>,
+    shared: Arc<Shared>,
+    store: Arc<Store>,
 }
 
-tables!(StandInRequestFilter {
-    retrying
-} except {
-    access, held, workers, cache, inodes, settings, stand_in_state, tree, records, disk
-});
+tables!(StandInRequestFilter { retrying } except { access, shared, store });
 
 impl StandInRequestFilter {
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
-    pub(super) fn new(
-        store: &crate::store::Store,
-        settings: &Arc<MountSettings>,
-        inodes: &Arc<InodeNumberMap>,
-        cache: &Arc<KernelCache>,
-        workers: &Arc<Workers>,
-        held: &Arc<RequestsHeldForNextDaemon>,
-        access: &Arc<AccessControl>,
-    ) -> Arc<Self> {
+    pub(super) fn new(store: &Arc<Store>, shared: &Arc<Shared>, access: &Arc<AccessControl>) -> Arc<Self> {
         Arc::new(StandInRequestFilter {
             retrying: Mutex::default(),
             access: Arc::clone(access),
-            held: Arc::clone(held),
-            workers: Arc::clone(workers),
-            cache: Arc::clone(cache),
-            inodes: Arc::clone(inodes),
-            settings: Arc::clone(settings),
-            stand_in_state: Arc::clone(&store.stand_in_state),
-            tree: Arc::clone(&store.tree),
-            records: Arc::clone(&store.records),
-            disk: Arc::clone(&store.base.disk),
+            shared: Arc::clone(shared),
+            store: Arc::clone(store),
         })
     }
 
@@ -109,7 +74,7 @@ impl StandInRequestFilter {
     ) -> Option<R> {
         match verdict {
             StandInRequestVerdict::Serve => return Some(reply),
-            StandInRequestVerdict::Hold => self.held.hold(who.tid, move |errno| fail(reply, errno)),
+            StandInRequestVerdict::Hold => self.shared.held.hold(who.tid, move |errno| fail(reply, errno)),
             StandInRequestVerdict::Fail(errno) => fail(reply, errno),
         }
         None
@@ -137,7 +102,7 @@ impl StandInRequestFilter {
     ) -> StandInRequestVerdict {
         let is_contradicted = claim.is_some_and(|claim| self.store_contradicts(claim));
         let subject = if is_contradicted { RequestTargetKind::Protected } else { subject };
-        match (look_up_treatment(&self.disk, asked, subject), subject, about) {
+        match (look_up_treatment(&self.store.disk, asked, subject), subject, about) {
             (StandInTreatment::Serve | StandInTreatment::Warn, ..) => {
                 match claim.map(|claim| self.note(claim)) {
                     Some(Err(e)) => StandInRequestVerdict::Fail(errno(&e)),
@@ -165,10 +130,10 @@ impl StandInRequestFilter {
         }
         self.retrying.lock().insert(who.tid);
         if let RetriedCallKind::Open(flags) = who.call {
-            self.inodes.journal_open_refused_with_estale(who.tid, flags.0);
+            self.shared.inodes.journal_open_refused_with_estale(who.tid, flags.0);
         }
-        if let Ok(dir) = self.inodes.node(name.parent) {
-            self.cache.invalidate_attributes(dir);
+        if let Ok(dir) = self.shared.inodes.node(name.parent) {
+            self.shared.cache.invalidate_attributes(dir);
         }
         StandInRequestVerdict::Fail(Errno::ESTALE)
     }

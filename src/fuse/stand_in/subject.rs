@@ -37,8 +37,8 @@ impl StandInRequestFilter {
     }
 
     fn classify_inode(&self, ino: INodeNo) -> RequestTargetKind {
-        let is_directory = match self.inodes.classify_number(ino) {
-            NodeOrVirtualInode::Node(id) => self.records.is_directory(id),
+        let is_directory = match self.shared.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(id) => self.store.records.is_directory(id),
             NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => true,
             NodeOrVirtualInode::Virtual(v) if v.is_control() => return RequestTargetKind::ControlFile,
             NodeOrVirtualInode::Virtual(v) if v.needs_ledger() => return RequestTargetKind::LedgerFile,
@@ -48,12 +48,12 @@ impl StandInRequestFilter {
     }
 
     fn classify_name(&self, name: &ParentInodeAndName) -> RequestTargetKind {
-        let child = self.records.child(self.inodes.node_or_invalid_id(name.parent), &name.name);
+        let child = self.store.records.child(self.shared.inodes.node_or_invalid_id(name.parent), &name.name);
         match child {
             Some(id) => {
-                let tenant = self.records.tenant_epoch_of(id);
+                let tenant = self.store.records.tenant_epoch_of(id);
                 classify_existing_node(
-                    self.records.is_directory(id),
+                    self.store.records.is_directory(id),
                     tenant.is_ok_and(|it| self.never_evicts(&it.tenant)),
                 )
             }
@@ -72,17 +72,20 @@ impl StandInRequestFilter {
         kind: RecordKind,
     ) -> bool {
         let Ok(entry) = self.access.resolve_name_to_change(who, name) else { return false };
-        if self.disk.path_of_store_being_opened().is_none() {
-            return self.stand_in_state.drive_has_pin(entry.at.dir, &entry.at.name).unwrap_or(false);
+        if self.store.disk.path_of_store_being_opened().is_none() {
+            return self.store.stand_in_state.drive_has_pin(entry.at.dir, &entry.at.name).unwrap_or(false);
         }
-        self.stand_in_state
+        self.store
+            .stand_in_state
             .real_store_may_forbid_replacing(entry.at.dir, &entry.at.name, kind, || who.credentials())
     }
 
     /// Whether the real store could have a key of this name. The stand-in store itself has all tenants and `.fencefs`.
     fn may_be_key_in_real_store(&self, name: &ParentInodeAndName) -> bool {
-        match self.inodes.classify_number(name.parent) {
-            NodeOrVirtualInode::Node(dir) => dir != ROOT && !self.inodes.is_reserved_name(dir, &name.name),
+        match self.shared.inodes.classify_number(name.parent) {
+            NodeOrVirtualInode::Node(dir) => {
+                dir != ROOT && !self.shared.inodes.is_reserved_name(dir, &name.name)
+            }
             NodeOrVirtualInode::Virtual(v) => v.is_by_key_directory(),
         }
     }
@@ -92,14 +95,14 @@ impl StandInRequestFilter {
     }
 
     fn never_evicts(&self, tenant: &Tenant) -> bool {
-        self.tree.tenant_limits(tenant).is_ok_and(|limits| limits.evict == TenantEviction::Never)
+        self.store.tree.tenant_limits(tenant).is_ok_and(|limits| limits.evict == TenantEviction::Never)
     }
 
     pub(super) fn tenant_at(&self, ino: INodeNo) -> Option<Tenant> {
-        let ino = self.inodes.inherited().parent_of_missing_open_file(ino.0).map_or(ino, INodeNo);
-        match self.inodes.classify_number(ino) {
+        let ino = self.shared.inodes.inherited().parent_of_missing_open_file(ino.0).map_or(ino, INodeNo);
+        match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(ROOT) => None,
-            NodeOrVirtualInode::Node(id) => Some(self.records.tenant_epoch_of(id).ok()?.tenant.clone()),
+            NodeOrVirtualInode::Node(id) => Some(self.store.records.tenant_epoch_of(id).ok()?.tenant.clone()),
             NodeOrVirtualInode::Virtual(v) => self.access.tenant_of_virtual_inode(v).ok()?,
         }
     }

@@ -32,7 +32,7 @@ impl StandInRequestFilter {
     ) {
         let screen = Arc::clone(self);
         let name = name.map(|name| ParentInodeAndName { parent: ino, name: name.into() });
-        self.workers.run_job_blocked_on_another_request(move || {
+        self.shared.workers.run_job_blocked_on_another_request(move || {
             let verdict = match &name {
                 Some(name) => {
                     screen.mirror_directory_for_lookup(who, name);
@@ -48,17 +48,17 @@ impl StandInRequestFilter {
 
     /// Creates the directory of this name in the stand-in store, if the real store has one or a program still uses one.
     fn mirror_directory_for_lookup(&self, who: Caller, name: &ParentInodeAndName) {
-        let Ok(dir) = self.inodes.node(name.parent) else { return };
+        let Ok(dir) = self.shared.inodes.node(name.parent) else { return };
         self.record_permitted_dir_search(who, dir);
-        self.inodes.resolve_inherited_directory_name(dir, &name.name);
-        if let Err(e) = self.stand_in_state.make_directory_if_in_real_store(dir, &name.name) {
+        self.shared.inodes.resolve_inherited_directory_name(dir, &name.name);
+        if let Err(e) = self.store.stand_in_state.make_directory_if_in_real_store(dir, &name.name) {
             log::debug!("cannot give the stand-in a directory of the store: {e}");
         }
     }
 
     /// Notes that the stand-in store has let this caller search `dir`, since the real store's directory may be stricter.
     fn record_permitted_dir_search(&self, who: Caller, dir: NodeId) {
-        let settings = &self.settings;
+        let settings = &self.shared.settings;
         // These mount options override the stored owners and modes, so the real store cannot be stricter.
         if settings.uid.or(settings.gid).or(settings.dir_mode).is_some() {
             return;
@@ -66,8 +66,8 @@ impl StandInRequestFilter {
         let credentials = who.credentials();
         let user = UserAndGroups::of(&credentials);
         // Skip callers with a DAC capability, which the real store honours too. Any caller that the mode denies has it.
-        if !credentials.can_bypass_search_permission() && self.stand_in_state.may_search(&user, dir) {
-            self.inodes.journal_lookup_by_user(dir, user);
+        if !credentials.can_bypass_search_permission() && self.store.stand_in_state.may_search(&user, dir) {
+            self.shared.inodes.journal_lookup_by_user(dir, user);
         }
     }
 
@@ -77,7 +77,7 @@ impl StandInRequestFilter {
         asked: RequestKind<'_>,
         about: RequestTarget<'_>,
     ) -> StandInRequestVerdict {
-        let is_opening = self.disk.path_of_store_being_opened().is_some();
+        let is_opening = self.store.disk.path_of_store_being_opened().is_some();
         if self.retrying.lock().remove(&who.tid) {
             return StandInRequestVerdict::Hold;
         }
@@ -105,13 +105,13 @@ impl StandInRequestFilter {
     /// Notes the LOOKUP of a tenant that only the missing drive may know, unless the caller is about to make it.
     fn note_missed_tenant(&self, who: Caller, about: RequestTarget<'_>) -> Result<()> {
         let RequestTarget::Name(name) = about else { return Ok(()) };
-        let is_missed = self.inodes.node(name.parent).is_ok_and(|dir| dir == ROOT)
-            && self.records.child(ROOT, &name.name).is_none()
-            && !self.inodes.is_reserved_name(ROOT, &name.name);
+        let is_missed = self.shared.inodes.node(name.parent).is_ok_and(|dir| dir == ROOT)
+            && self.store.records.child(ROOT, &name.name).is_none()
+            && !self.shared.inodes.is_reserved_name(ROOT, &name.name);
         let Some(tenant) = Tenant::new(&name.name).ok().filter(|_| is_missed) else { return Ok(()) };
         match calling_thread::path_walk(who.tid).purpose {
             PathWalkPurpose::MakeDirectory => Ok(()),
-            _ => self.stand_in_state.note_tenant_absent(&tenant),
+            _ => self.store.stand_in_state.note_tenant_absent(&tenant),
         }
     }
 
@@ -147,11 +147,11 @@ impl StandInRequestFilter {
 
     /// Returns whether the stand-in has the name now.
     fn copy_small_file(&self, name: &ParentInodeAndName) -> bool {
-        let Ok(dir) = self.inodes.node(name.parent) else { return false };
-        if let Err(e) = self.stand_in_state.copy_small_file_from_real_store(dir, &name.name) {
+        let Ok(dir) = self.shared.inodes.node(name.parent) else { return false };
+        if let Err(e) = self.store.stand_in_state.copy_small_file_from_real_store(dir, &name.name) {
             log::debug!("cannot give the stand-in a small file of the store: {e}");
         }
-        self.records.child(dir, &name.name).is_some()
+        self.store.records.child(dir, &name.name).is_some()
     }
 
     /// What a miss tells the caller. If its path is unknown, that may be about anything below the name.

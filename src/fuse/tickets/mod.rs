@@ -1,6 +1,5 @@
-//! `EstaleRetryTracker` issues and ends *retry tickets*, by which the daemon recognises a thread's retry after ESTALE.
-//! It owns their timer, and is the only component that adds or drops a ticket in `EstaleRetryTable`.
-//! It may call the components `ValuePublisher`, `NodeView` and `LookupCounter`.
+//! `EstaleRetryTracker` issues and ends *retry tickets*, by which the daemon recognises a thread's retry after ESTALE. It
+//! owns their timer, and is the only component that adds or drops a ticket in `EstaleRetryTable`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,21 +7,16 @@ use std::time::Instant;
 
 use crate::error::Error;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::opened::OpenedFile;
-use crate::fuse::open_files::retried_lookups::{
-    ESTALE_RETRY_TIMEOUT, EstaleRetryTable, ValueKeptOpenForRetry,
-};
-use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::open_files::retried_lookups::{ESTALE_RETRY_TIMEOUT, ValueKeptOpenForRetry};
 use crate::fuse::publisher::ValuePublisher;
+use crate::fuse::shared::Shared;
 use crate::fuse::writes::state::WriteAction;
 use crate::fuse::writes::ticket::{EstaleRetryTicket, RetriedCallKind, RetryRouteToInode};
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::store::{self, NodeId};
-use crate::workers::Workers;
 
 /// Follows each system call that got ESTALE through the kernel's single retry.
 pub(super) struct EstaleRetryTracker {
@@ -30,23 +24,12 @@ pub(super) struct EstaleRetryTracker {
     publisher: Arc<ValuePublisher>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
-    retries: Arc<EstaleRetryTable>,
-    opens: Arc<OpenFileTable>,
-    workers: Arc<Workers>,
-    cache: Arc<KernelCache>,
-    inodes: Arc<InodeNumberMap>,
+    shared: Arc<Shared>,
 }
 
-tables!(EstaleRetryTracker { retries } except { publisher, view, lookups, opens, workers, cache, inodes });
-
 impl EstaleRetryTracker {
-    #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
     pub(super) fn new(
-        inodes: &Arc<InodeNumberMap>,
-        cache: &Arc<KernelCache>,
-        workers: &Arc<Workers>,
-        opens: &Arc<OpenFileTable>,
-        retries: &Arc<EstaleRetryTable>,
+        shared: &Arc<Shared>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         publisher: &Arc<ValuePublisher>,
@@ -56,22 +39,18 @@ impl EstaleRetryTracker {
             publisher: Arc::clone(publisher),
             view: Arc::clone(view),
             lookups: Arc::clone(lookups),
-            retries: Arc::clone(retries),
-            opens: Arc::clone(opens),
-            workers: Arc::clone(workers),
-            cache: Arc::clone(cache),
-            inodes: Arc::clone(inodes),
+            shared: Arc::clone(shared),
         })
     }
 
     /// Whether the caller's system call got ESTALE before, and so may have used the kernel's one retry.
     pub(super) fn is_caller_retrying(&self, who: Caller) -> bool {
-        self.retries.with_callers_retry(who, |_| Some(())).is_some()
+        self.shared.retries.with_callers_retry(who, |_| Some(())).is_some()
     }
 
     /// Notes in `who` whether and how this request retries a call after ESTALE. Forgets an expected retry of another call.
     pub(super) fn match_request_to_retry(&self, who: Caller, call: RetriedCallKind, id: NodeId) -> Caller {
-        let mut ticket = self.retries.with_callers_retry(who, |retry| Some(retry.ticket.clone()));
+        let mut ticket = self.shared.retries.with_callers_retry(who, |retry| Some(retry.ticket.clone()));
         // Callers in a foreign PID namespace all have thread id 0, and must not cancel each other's expected retry.
         if ticket
             .take_if(|t| {
@@ -95,7 +74,7 @@ impl EstaleRetryTracker {
         dir: NodeId,
         name: &[u8],
     ) -> Option<RetriedCallKind> {
-        let (call, is_covered) = self.retries.with_callers_retry(who, |retry| {
+        let (call, is_covered) = self.shared.retries.with_callers_retry(who, |retry| {
             retry.kept_open = None;
             Some((retry.ticket.call, retry.ticket.record_lookup(&EntryName::new(dir, name)) || who.tid == 0))
         })?;
@@ -113,7 +92,7 @@ impl EstaleRetryTracker {
         found: Option<NodeId>,
         kept_open: Option<ValueKeptOpenForRetry>,
     ) {
-        self.undo_reserved_open(self.retries.with_callers_retry(who, |retry| {
+        self.undo_reserved_open(self.shared.retries.with_callers_retry(who, |retry| {
             retry.kept_open = kept_open;
             retry.ticket.record_final_lookup_result(at?, found);
             // Cancel a reserved open if the path led to another file. The kernel may refuse that file, and send no OPEN.
@@ -143,7 +122,7 @@ impl EstaleRetryTracker {
 
     /// Expects the retries of the opens that the previous daemon answered with ESTALE when it handed the mount over.
     pub(super) fn adopt_previous_daemons_retries(self: &Arc<Self>) {
-        for (tid, flags) in &self.inodes.inherited().refused_opens {
+        for (tid, flags) in &self.shared.inodes.inherited().refused_opens {
             self.register_expected_retry(
                 *tid,
                 EstaleRetryTicket::new(RetriedCallKind::Open(OpenFileFlags(*flags)), store::NOWHERE, None),
@@ -158,7 +137,7 @@ impl EstaleRetryTracker {
         ticket: EstaleRetryTicket,
         reserved: Option<OpenedFile>,
     ) {
-        self.undo_reserved_open(self.retries.insert(tid, ticket, reserved));
+        self.undo_reserved_open(self.shared.retries.insert(tid, ticket, reserved));
         self.start_expiry_timer();
     }
 
@@ -170,12 +149,12 @@ impl EstaleRetryTracker {
     }
 
     fn forget_callers_retry(&self, who: Caller) {
-        self.undo_reserved_open(self.retries.remove(who.tid));
+        self.undo_reserved_open(self.shared.retries.remove(who.tid));
     }
 
     /// Undoes an open that the kernel will never hear of.
     pub(super) fn undo_reserved_open(&self, reserved: Option<OpenedFile>) {
-        let Some(handle) = reserved.and_then(|reserved| self.opens.take_handle(reserved.fh.0)) else {
+        let Some(handle) = reserved.and_then(|reserved| self.shared.opens.take_handle(reserved.fh.0)) else {
             return;
         };
         self.lookups.lower_count_and_clean_up(handle.open.node, 1);
@@ -185,8 +164,8 @@ impl EstaleRetryTracker {
             // The other writers have closed the value, so undoing this open publishes it. That may block.
             WriteAction::Publish => {
                 let publisher = Arc::clone(&self.publisher);
-                let cache = Arc::clone(&self.cache);
-                self.workers.run(move || {
+                let cache = Arc::clone(&self.shared.cache);
+                self.shared.workers.run(move || {
                     cache.run_after_entry_invalidated(
                         publisher.finish_write_at_release(&handle, action),
                         || (),
@@ -203,12 +182,16 @@ impl EstaleRetryTracker {
     }
 
     fn forget_expired_retries(&self, due: Instant) {
-        self.retries.take_expired(due).into_iter().for_each(|retry| self.undo_reserved_open(retry.reserved));
+        self.shared
+            .retries
+            .take_expired(due)
+            .into_iter()
+            .for_each(|retry| self.undo_reserved_open(retry.reserved));
     }
 
     /// Sets the timer that forgets ESTALE retries which never came, unless it is set already or none is expected.
     fn start_expiry_timer(self: &Arc<Self>) {
-        if self.retries.is_empty() || self.is_timer_set.swap(true, Ordering::SeqCst) {
+        if self.shared.retries.is_empty() || self.is_timer_set.swap(true, Ordering::SeqCst) {
             return;
         }
         let tickets = Arc::downgrade(self);
@@ -220,7 +203,10 @@ impl EstaleRetryTracker {
             }
             is_due
         });
-        self.workers.removal_wait_queue().park_background_job(Instant::now() + ESTALE_RETRY_TIMEOUT, attempt);
+        self.shared
+            .workers
+            .removal_wait_queue()
+            .park_background_job(Instant::now() + ESTALE_RETRY_TIMEOUT, attempt);
     }
 
     /// Chooses the error for a request whose inode may have lost its key. A call by path gets ESTALE, for a new lookup.
@@ -228,9 +214,13 @@ impl EstaleRetryTracker {
         match who.arrival == RetryRouteToInode::ByDescriptor {
             _ if !self.view.is_lost_key_error(id, &e) => e,
             // A call through an open descriptor refers to that inode, not to the key's current value, so do not retry.
-            true if self.opens.open_inode_of(id).is_some() => e,
+            true if self.shared.opens.open_inode_of(id).is_some() => e,
             false
-                if !self.retries.value_kept_open(who, id).is_some_and(|kept_open| kept_open.is_removed()) =>
+                if !self
+                    .shared
+                    .retries
+                    .value_kept_open(who, id)
+                    .is_some_and(|kept_open| kept_open.is_removed()) =>
             {
                 self.request_retry(who, id)
             }

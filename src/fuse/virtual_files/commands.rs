@@ -98,9 +98,11 @@ impl VirtualFiles {
             wait.outcome().or_else(|| self.end_wait_if_signalled_or_handing_over(running.who, &wait))
         {
             let files = Arc::clone(self);
-            return self.workers.run(move || match running.batch.add_reply_after_wait(&wait, outcome) {
-                Ok(()) => files.continue_command_batch(running),
-                Err(e) => files.finish_command_batch(running, Err(e)),
+            return self.shared.workers.run(move || {
+                match running.batch.add_reply_after_wait(&wait, outcome) {
+                    Ok(()) => files.continue_command_batch(running),
+                    Err(e) => files.finish_command_batch(running, Err(e)),
+                }
             });
         }
         if wait.claim_due_ledger_query() {
@@ -128,7 +130,7 @@ impl VirtualFiles {
             return Some(Err(wait.incomplete_removal_error(libc::ECANCELED, "a signal ended the wait")));
         }
         // A hand-over delays every open on the mount for as long as a control file stays open.
-        self.gate.is_closed().then(|| {
+        self.shared.gate.is_closed().then(|| {
             Err(wait.incomplete_removal_error(libc::ESTALE, "a new daemon is taking over the mount"))
         })
     }

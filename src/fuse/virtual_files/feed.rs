@@ -92,7 +92,7 @@ impl VirtualFiles {
     pub(super) fn close_feed(&self, handle: u64) {
         let mut readers = self.streams.feed.0.lock();
         if readers.remove(&handle).is_some() && readers.is_empty() {
-            self.events.set_events_file_sink(None);
+            self.store.events.set_events_file_sink(None);
         }
     }
 
@@ -118,7 +118,7 @@ impl VirtualFiles {
                 }
             }
         })?;
-        self.events.set_events_file_sink(Some(Box::new(move |event| {
+        self.store.events.set_events_file_sink(Some(Box::new(move |event| {
             if !counts.try_count_queued_event(&event) || sender.send(event).is_err() {
                 counts.dropped.fetch_add(1, Ordering::Relaxed);
             }
@@ -146,7 +146,7 @@ impl VirtualFiles {
 
     fn send_eviction_event(&self, eviction: &EvictedKeyEvent) {
         // A reader that learns of the eviction must not find the key in the kernel's cache any more.
-        self.cache.invalidate_attributes(eviction.node);
+        self.shared.cache.invalidate_attributes(eviction.node);
         let may_list = self.build_may_list_key_predicate(eviction);
         let line = eviction_line(eviction);
         self.update_readers(|reader| {
@@ -158,7 +158,7 @@ impl VirtualFiles {
 
     fn send_removal_event(&self, scope: &Scope, generation: Generation) {
         self.update_readers(|reader| {
-            let asker = Requester::new(&self.tree, reader.who.clone(), reader.tenant.clone());
+            let asker = Requester::new(&self.store.tree, reader.who.clone(), reader.tenant.clone());
             if asker.audience.may_see(scope) {
                 reader.backlog.push(removal_line(scope.tenant().or(reader.tenant.as_ref()), generation));
             }
@@ -174,7 +174,9 @@ impl VirtualFiles {
         let directories = eviction.directories.iter().map(|&(id, attr)| {
             let mut attr = self.view.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
             let acl = self.access.access_acl(daemon, id);
-            if acl.is_err() || self.disk.has_acls() && !self.tree.is_visible_or_staged_in_directory(id) {
+            if acl.is_err()
+                || self.store.disk.has_acls() && !self.store.tree.is_visible_or_staged_in_directory(id)
+            {
                 // An ACL that cannot be read may have excluded anybody but the owner.
                 attr.perm &= 0o700;
             }

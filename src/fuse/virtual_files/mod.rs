@@ -1,5 +1,4 @@
-//! `VirtualFiles` serves the files in `.fencefs`. It owns their open streams, and the readers of the event feed. It may
-//! call the components `AccessControl` and `NodeView`, and it runs commands on `Removals`.
+//! `VirtualFiles` serves the files in `.fencefs`. It owns their open streams, and the readers of the event feed.
 //!
 //! The files are control, status, metrics, requests, fleet, events, and by-key. `inodes/virtual_ino.rs` names and numbers them.
 //!
@@ -33,7 +32,6 @@ use fuser::{
 };
 use serde_json::{Map, Value};
 
-use crate::config::MountSettings;
 use crate::control::batch::MAX_UNREAD_REPLY_BYTES;
 use crate::control::ioctl;
 use crate::control::permission::{MountRestrictions, Requester};
@@ -42,25 +40,17 @@ use crate::control::report::{self, MountFacts};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::AccessControl;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::inodes::virtual_ino::{VIRTUAL_FILES_BY_NAME, VirtualFile, VirtualIno};
-use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::request::FileHandleOffset;
-use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::reply::{Answer, errno};
-use crate::fuse::takeover::gate::HandOverGate;
+use crate::fuse::shared::Shared;
 use crate::fuse::virtual_files::readers::Reader;
 use crate::fuse::virtual_files::streams::{ControlFileUser, OpenVirtualFiles, PendingCommandText};
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
 use crate::scope::Audience;
-use crate::store::disk::Disk;
-use crate::store::records::Records;
-use crate::store::report::events::StoreEventChannels;
-use crate::store::survivors::InheritedOpenFileTracker;
-use crate::store::tree::KeyTree;
-use crate::workers::Workers;
+use crate::store::Store;
 
 /// Formats JSON objects, one on each line.
 fn to_json_lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
@@ -85,76 +75,48 @@ pub(super) struct VirtualFiles {
     streams: OpenVirtualFiles,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
-    gate: Arc<HandOverGate>,
-    opens: Arc<OpenFileTable>,
-    workers: Arc<Workers>,
-    cache: Arc<KernelCache>,
-    inodes: Arc<InodeNumberMap>,
-    settings: Arc<MountSettings>,
     removals: Arc<Removals>,
-    survivors: Arc<InheritedOpenFileTracker>,
-    tree: Arc<KeyTree>,
-    records: Arc<Records>,
-    disk: Arc<Disk>,
-    events: Arc<StoreEventChannels>,
+    shared: Arc<Shared>,
+    store: Arc<Store>,
 }
 
-tables!(VirtualFiles {
-    streams
-} except {
-    access, view, gate, opens, workers, cache, inodes, settings, removals, survivors, tree, records, disk
-});
+tables!(VirtualFiles { streams } except { access, view, removals, shared, store });
 
 impl VirtualFiles {
-    #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
-    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &crate::store::Store,
+        store: &Arc<Store>,
+        shared: &Arc<Shared>,
         removals: &Arc<Removals>,
-        settings: &Arc<MountSettings>,
-        inodes: &Arc<InodeNumberMap>,
-        cache: &Arc<KernelCache>,
-        workers: &Arc<Workers>,
-        opens: &Arc<OpenFileTable>,
-        gate: &Arc<HandOverGate>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
     ) -> Arc<Self> {
         Arc::new(VirtualFiles {
-            streams: OpenVirtualFiles::new(inodes.daemon_sequence_number(), workers.timer()),
+            streams: OpenVirtualFiles::new(shared.inodes.daemon_sequence_number(), shared.workers.timer()),
             access: Arc::clone(access),
             view: Arc::clone(view),
-            gate: Arc::clone(gate),
-            opens: Arc::clone(opens),
-            workers: Arc::clone(workers),
-            cache: Arc::clone(cache),
-            inodes: Arc::clone(inodes),
-            settings: Arc::clone(settings),
             removals: Arc::clone(removals),
-            survivors: Arc::clone(&store.survivors),
-            tree: Arc::clone(&store.tree),
-            records: Arc::clone(&store.records),
-            disk: Arc::clone(&store.base.disk),
-            events: Arc::clone(&store.base.events),
+            shared: Arc::clone(shared),
+            store: Arc::clone(store),
         })
     }
 
     /// The attributes of a virtual file. Its owner, and who may write to `control`, follow the directory above `.fencefs`.
     pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
         let dir = if v.scope == 0 {
-            Ok(self.inodes.mount_root_node())
+            Ok(self.shared.inodes.mount_root_node())
         } else {
-            self.tree.tenant_node_in_slot(v.scope)
+            self.store.tree.tenant_node_in_slot(v.scope)
         };
-        let above = dir.and_then(|d| self.tree.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
-        let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
+        let above =
+            dir.and_then(|d| self.store.tree.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
+        let is_root_scope = v.scope == 0 && self.shared.settings.tenant.is_none();
         let (kind, mode) = match v.what {
             VirtualFile::Directory => (FileType::Directory, 0o555),
             VirtualFile::ByKey => return self.access.by_key_attr(v),
             VirtualFile::Socket => {
                 let attr = Attr { mode: 0o666, ..Attr::default() };
                 return super::reply::fuse_attr_without_overrides(
-                    self.inodes.virtual_ino(v),
+                    self.shared.inodes.virtual_ino(v),
                     FileType::Socket,
                     &attr,
                 );
@@ -182,7 +144,7 @@ impl VirtualFiles {
         let blocks = if v.is_control() { size_bytes.div_ceil(512) as u64 } else { 0 };
         let Attr { uid, gid, .. } = above;
         let attr = Attr { mode, size_bytes: size_bytes as u64, blocks, uid, gid, ..Attr::default() };
-        super::reply::attr_with_current_times(self.inodes.virtual_ino(v), kind, attr)
+        super::reply::attr_with_current_times(self.shared.inodes.virtual_ino(v), kind, attr)
     }
 
     pub(super) fn lookup_virtual(&self, who: Caller, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
@@ -192,7 +154,7 @@ impl VirtualFiles {
             file.twin =
                 self.streams.twins.lock().choose_inode_for_lookup(who.tid, file.user_visible_inode_number());
         }
-        Ok(FileAttr { ino: self.inodes.kernel_ino_of_virtual_file(file), ..self.virtual_attr(file) })
+        Ok(FileAttr { ino: self.shared.inodes.kernel_ino_of_virtual_file(file), ..self.virtual_attr(file) })
     }
 
     /// Whether this `.fencefs` has the file. Only a tenant's has `by-key`, and only the root's has `fleet`.
@@ -227,9 +189,9 @@ impl VirtualFiles {
         match v.what {
             VirtualFile::Control => open(),
             // Use a separate pool: the status is long with many tenants, and must answer while the main pool is stuck.
-            VirtualFile::Status => self.workers.run_job_blocked_on_another_request(open),
+            VirtualFile::Status => self.shared.workers.run_job_blocked_on_another_request(open),
             // Opening the other files may be slow: it reads the ledger, from etcd or the disk, or starts the feed's thread.
-            _ => self.workers.run(open),
+            _ => self.shared.workers.run(open),
         }
     }
 
@@ -279,16 +241,17 @@ impl VirtualFiles {
             self.streams.close(handle);
             return Err(Error::stale_inode());
         }
-        self.cache.force_nonzero_cached_size(self.inodes.kernel_ino_of_virtual_file(v));
+        self.shared.cache.force_nonzero_cached_size(self.shared.inodes.kernel_ino_of_virtual_file(v));
         Ok(FileHandle(handle))
     }
 
     /// The facts about this mount for the status. Only the unlinked bytes of the tenants of `audience` are counted.
     pub(super) fn mount_facts(&self, audience: &Audience) -> MountFacts {
-        let unlinked =
-            |tenant| self.opens.bytes_of_open_unlinked_files(&self.survivors, &self.records, tenant);
+        let unlinked = |tenant| {
+            self.shared.opens.bytes_of_open_unlinked_files(&self.store.survivors, &self.store.records, tenant)
+        };
         MountFacts {
-            passthrough: self.opens.is_passthrough_enabled(),
+            passthrough: self.shared.opens.is_passthrough_enabled(),
             unlinked_bytes: match audience {
                 Audience::Tenants(all) => all.iter().map(|tenant| unlinked(Some(tenant))).sum(),
                 _ => unlinked(audience.own_tenant()),
@@ -387,7 +350,7 @@ impl VirtualFiles {
         self.close_feed(fh.0);
         for begun in self.streams.close(fh.0) {
             let files = Arc::clone(self);
-            self.workers.run(move || {
+            self.shared.workers.run(move || {
                 files.run_command_lines(v, fh, begun, |_, ended| {
                     drop(ended.inspect_err(log_command_failure_at_close))
                 })
@@ -406,7 +369,7 @@ impl VirtualFiles {
     ) {
         let Some(begun) = self.streams.take_unfinished_line(fh.0, who) else { return then(self, Ok(())) };
         let files = Arc::clone(self);
-        self.workers.run(move || {
+        self.shared.workers.run(move || {
             // Use the ID mapping that was found at the write, since the writer's container cannot be found during a close.
             files.run_command_lines(
                 v,
@@ -434,7 +397,7 @@ impl VirtualFiles {
         }
         // A command may evict, so it must not run on the event loop.
         let files = Arc::clone(self);
-        self.workers.run(move || {
+        self.shared.workers.run(move || {
             // Identify the writer now, since an unfinished line may run after its writer has exited.
             let who = who.with_host_ids_and_container();
             let length = data.len() as u32;
@@ -452,7 +415,7 @@ impl VirtualFiles {
     /// Whether the writer of a tenant's control file is root without CAP_SYS_ADMIN, and so gets only the owner's rights. A
     /// root with unknown capabilities counts too, except on a single-tenant mount, which has no other control file.
     fn is_root_without_sys_admin(&self, who: Caller, v: VirtualIno) -> bool {
-        let is_view = self.settings.tenant.is_some();
+        let is_view = self.shared.settings.tenant.is_some();
         who.uid == 0
             && (v.scope != 0 || is_view)
             && !calling_thread::has_sys_admin(who.tid).unwrap_or(is_view)
@@ -482,7 +445,7 @@ impl VirtualFiles {
 
     /// The caller's credentials, and the tenant of the control file that it uses.
     fn control_requester(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
-        Ok(Requester::new(&self.tree, who.credentials(), self.access.tenant_of_virtual_inode(v)?))
+        Ok(Requester::new(&self.store.tree, who.credentials(), self.access.tenant_of_virtual_inode(v)?))
     }
 
     /// The handles of the open files in `.fencefs`, each with the thread that opened it.

@@ -431,7 +431,7 @@ impl VirtualFiles {
 /// Arranges that whenever an attempt at a removal ends, the control files that wait for it get a reply, in that order.
 pub(in crate::fuse) fn subscribe_to_removal_results(files: &Arc<VirtualFiles>) {
     let weak = Arc::downgrade(files);
-    let timer = Arc::downgrade(files.workers.timer());
+    let timer = Arc::downgrade(files.shared.workers.timer());
     let reporter = Arc::new(Pool::with_threads_on_demand("fencefs-outcome", 1));
     files.removals.on_outcome(move |generation| {
         let files = weak.clone();

@@ -50,7 +50,7 @@ impl SetAttr {
 impl AttributeWriter {
     /// Changes the mode, owner or times of a key or directory that has not been unlinked.
     pub(crate) fn set_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
-        let is_dir = self.index.lock().linked(id)?.dir.is_some();
+        let is_dir = self.base.index.lock().linked(id)?.dir.is_some();
         if is_dir {
             return self.set_dir_attr(id, set);
         }
@@ -88,10 +88,10 @@ impl AttributeWriter {
 
     /// A value that no sync has covered yet is left out, since rsync and tar set the mode of each new file.
     fn may_drive_undo_permissions(&self, id: NodeId) -> Result<bool> {
-        if id == crate::store::index::ROOT || !self.horizon.may_lose_changes_with_drive() {
+        if id == crate::store::index::ROOT || !self.base.horizon.may_lose_changes_with_drive() {
             return Ok(false);
         }
-        let is_on_disk = |record: File| self.horizon.was_created_before_last_sync(&record);
+        let is_on_disk = |record: File| self.base.horizon.was_created_before_last_sync(&record);
         Ok(self.records.is_directory(id) || self.open_record_for_attributes(id)?.is_some_and(is_on_disk))
     }
 
@@ -110,7 +110,8 @@ impl AttributeWriter {
                 None => drop(os::xattr_remove(top, name)?),
             }
             if name == WRITES_XATTR {
-                self.index
+                self.base
+                    .index
                     .lock()
                     .change_tenant(home.number, |tenant| tenant.writes = writes_from_xattr(value));
             }
@@ -140,8 +141,8 @@ impl AttributeWriter {
 
     fn set_dir_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let mut attr = if id == crate::store::index::ROOT {
-            set_root_or_tenant_dir_attr(self.disk.tenants_dir(), set)?
-        } else if self.index.lock().is_tenant_dir(id.slot()) {
+            set_root_or_tenant_dir_attr(self.base.disk.tenants_dir(), set)?
+        } else if self.base.index.lock().is_tenant_dir(id.slot()) {
             self.records.tenant_epoch_of(id)?.top.with(|top| set_root_or_tenant_dir_attr(top, set))?
         } else {
             if set.mode.or(set.uid).or(set.gid).is_some() {
@@ -150,7 +151,7 @@ impl AttributeWriter {
             }
             self.change_record_and_update_usage(id, |file| set_directory_record_attr(file, set))?
         };
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let dir = index.dir_mut(id)?;
         // The index has more recent times for a directory than its record on the disk has. So keep the index's times,
         // unless this call sets new ones.
@@ -166,7 +167,7 @@ impl AttributeWriter {
 
     /// The permission bits that a directory will deny after a change of its mode or group.
     fn bits_denied_after(&self, id: NodeId, set: &SetAttr) -> Result<u32> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let own = index.dir(id)?.attr;
         let above = index.dir(index.parent_of(index.get(id)?))?.attr;
         Ok(denied_by(set.mode.unwrap_or(own.mode), set.gid.unwrap_or(own.gid) == above.gid))
@@ -175,14 +176,14 @@ impl AttributeWriter {
     /// Opens the file that stores a linked node's mode, owner, times and extended attributes. `None` for the root
     /// and for tenant directories.
     pub(crate) fn open_record_for_attributes(&self, id: NodeId) -> Result<Option<File>> {
-        if id == crate::store::index::ROOT || self.index.lock().is_tenant_dir(id.slot()) {
+        if id == crate::store::index::ROOT || self.base.index.lock().is_tenant_dir(id.slot()) {
             return Ok(None);
         }
         self.lock_key_and_open_record(id).map(|(_, file)| Some(file))
     }
 
     fn lock_key_and_open_record(&self, id: NodeId) -> Result<(LockedKey<'_>, File)> {
-        let is_dir = self.index.lock().linked(id)?.dir.is_some();
+        let is_dir = self.base.index.lock().linked(id)?.dir.is_some();
         if is_dir {
             return self.mover.lock_directory_record(id);
         }
@@ -202,7 +203,7 @@ impl AttributeWriter {
     ) -> Result<T> {
         let (locked, file) = self.lock_key_and_open_record(id)?;
         self.records.delete_rename_leftover_record(&locked.tenant_epoch, &locked.place)?;
-        let done = change(&file).inspect_err(|_| self.index.lock().remeasure_later_after_error(id))?;
+        let done = change(&file).inspect_err(|_| self.base.index.lock().remeasure_later_after_error(id))?;
         self.meter.recount(id, &file)?;
         Ok(done)
     }
@@ -216,7 +217,7 @@ impl AttributeWriter {
             |file, mut record| {
                 if pinned && !record.pinned {
                     // A value that is protected until a deadline already counts as protected, but not yet as pinned.
-                    let is_retained = self.index.lock().pinned_until(id).is_some();
+                    let is_retained = self.base.index.lock().pinned_until(id).is_some();
                     let counted =
                         if is_retained { CountedPins::Pins } else { CountedPins::PinsAndRetentions };
                     let bytes = os::stat(file)?.allocated_bytes();
@@ -226,7 +227,7 @@ impl AttributeWriter {
                     record.synced = self.write_out_value(id, file)?;
                 }
                 // A drive that forgets an unpin would keep the value even after its deletion.
-                let must_sync = pinned || record.pinned && self.horizon.may_lose_changes_with_drive();
+                let must_sync = pinned || record.pinned && self.base.horizon.may_lose_changes_with_drive();
                 if must_sync {
                     crate::at_once::require_blocking_allowed("a sync")?;
                 }
@@ -234,16 +235,16 @@ impl AttributeWriter {
                     self.lifetimes.end_retention(id, file)?;
                 }
                 record.pinned = pinned;
-                self.disk.update_record_xattr(file, &record)?;
+                self.base.disk.update_record_xattr(file, &record)?;
                 {
-                    let mut index = self.index.lock();
+                    let mut index = self.base.index.lock();
                     if index.linked(id).is_ok() {
                         index.set_pinned(id, pinned)?;
                     }
                 }
                 self.lifetimes.update_deadline_after_change(id, file)?;
                 if must_sync {
-                    self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))?;
+                    self.base.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))?;
                 }
                 Ok(())
             },
@@ -272,10 +273,11 @@ impl AttributeWriter {
         seconds: u64,
         permit: impl FnOnce(&File, Attr) -> Result<()>,
     ) -> Result<bool> {
-        if self.lifetimes.retention_seconds_left(id).is_none() || self.disk.health().is_failed() {
+        if self.lifetimes.retention_seconds_left(id).is_none() || self.base.disk.health().is_failed() {
             return Ok(false);
         }
-        let Ok(tenant_epoch) = self.index.lock().tenant_of(id).map(|tenant| Arc::clone(&tenant.home)) else {
+        let Ok(tenant_epoch) = self.base.index.lock().tenant_of(id).map(|tenant| Arc::clone(&tenant.home))
+        else {
             return Ok(false);
         };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
@@ -286,7 +288,7 @@ impl AttributeWriter {
             return Ok(false);
         };
         let attr = os::stat(&file)?;
-        if self.horizon.may_be_damaged_by_known_write_error(id.0, &file, &attr)? {
+        if self.base.horizon.may_be_damaged_by_known_write_error(id.0, &file, &attr)? {
             return Ok(false);
         }
         permit(&file, attr)?;
@@ -312,7 +314,7 @@ impl AttributeWriter {
         match self.records.open_record(&tenant_epoch, place, false)? {
             RecordLookup::Record(file, _, record) => {
                 let done = change(&file, record)
-                    .inspect_err(|_| self.index.lock().remeasure_later_after_error(id))?;
+                    .inspect_err(|_| self.base.index.lock().remeasure_later_after_error(id))?;
                 // The changed metadata may take a block of its own.
                 self.meter.recount(id, &file)?;
                 Ok(done)
@@ -328,7 +330,7 @@ impl AttributeWriter {
 
     /// Returns whether a time to live applies to a linked value: its tenant's or its own. A pin does not change the answer.
     pub(crate) fn has_ttl(&self, id: NodeId) -> Result<bool> {
-        if self.index.lock().tenant_of(id)?.ttl_seconds.is_some() {
+        if self.base.index.lock().tenant_of(id)?.ttl_seconds.is_some() {
             return Ok(true);
         }
         if !self.lifetimes.ttl_tracking_state().is_any_ttl_in_use() {
@@ -348,7 +350,7 @@ impl AttributeWriter {
                 let before = os::stat(file)?.allocated_bytes();
                 let set = || self.lifetimes.set_ttl_of_staged_or_unlinked(file, seconds).map(drop);
                 // A returning drive keeps such a value even if it has expired since.
-                if self.records.is_kept(id) { self.horizon.change_lastingly(file, set) } else { set() }?;
+                if self.records.is_kept(id) { self.base.horizon.change_lastingly(file, set) } else { set() }?;
                 // Space is reserved after the write, because only the write shows whether the attribute fits in the
                 // inode or takes a block. If the space is refused, the old time to live is restored.
                 let grown = os::stat(file)?.allocated_bytes().saturating_sub(before);
@@ -374,7 +376,7 @@ impl AttributeWriter {
         self.lifetimes.end_retention_if_growth_over_limit(id, file, bytes)?;
         let Err(e) = self.quotas.check_pin_limit_for_growth(id, attr.uid, bytes) else { return Ok(()) };
         log::warn!("a pinned value grew in place and was unpinned: {e}");
-        self.writes.note_unpinned_for_growth(id);
+        self.base.writes.note_unpinned_for_growth(id);
         self.set_pinned(id, false)?;
         Err(e.context("the value is kept, but no longer pinned"))
     }

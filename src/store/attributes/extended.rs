@@ -40,6 +40,6 @@ impl AttributeWriter {
         mode: XattrMode,
     ) -> Result<()> {
         let (name, value) = attribute;
-        self.disk.write_attribute(file, name, value, mode)
+        self.base.disk.write_attribute(file, name, value, mode)
     }
 }

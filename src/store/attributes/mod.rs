@@ -1,7 +1,5 @@
 //! `AttributeWriter` changes what a record says about its key: the owner, mode, times, extended attributes, pin, retention
 //! (protection from eviction until a deadline) and time to live. It owns no state.
-//!
-//! It may call `RecordMover`, `SpaceAllocator`, `KeyLifetimes`, and the lower-level components among its fields.
 
 pub mod change;
 mod extended;
@@ -11,16 +9,11 @@ mod sync;
 use std::sync::Arc;
 
 use crate::store::base::Base;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
-use crate::store::root::store_root::StoreRoot;
 use crate::store::space::SpaceAllocator;
 
 /// Changes the attributes of keys and directories.
@@ -31,16 +24,12 @@ pub(crate) struct AttributeWriter {
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    horizon: Arc<LastSyncTracker>,
-    index: Arc<CheckedIndexLock>,
-    writes: Arc<OpenWriteTable>,
-    root: Arc<StoreRoot>,
+    base: Arc<Base>,
 }
 
 impl AttributeWriter {
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
@@ -55,11 +44,7 @@ impl AttributeWriter {
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            horizon: Arc::clone(&base.horizon),
-            index: Arc::clone(&base.index),
-            writes: Arc::clone(&base.writes),
-            root: Arc::clone(&base.root),
+            base: Arc::clone(base),
         }
     }
 }

@@ -24,7 +24,7 @@ impl AttributeWriter {
         rename: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let protection = || {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             (index.is_pinned_for_ever(change.id), index.pinned_until(change.id))
         };
         let own = protection();
@@ -45,7 +45,7 @@ impl AttributeWriter {
     ) -> Result<()> {
         let mut must_last = false;
         for (_, file, record) in &values {
-            must_last |= record.pinned || self.horizon.was_synced_by_program(file)?;
+            must_last |= record.pinned || self.base.horizon.was_synced_by_program(file)?;
         }
         for (id, file, record) in values.into_iter().filter(|_| must_last) {
             record.synced = self.write_out_value(id, file)?;
@@ -64,8 +64,8 @@ impl AttributeWriter {
         let RecordLookup::Record(file, _, record) = self.records.open_record(home, old, false)? else {
             return Ok(());
         };
-        self.disk.update_record_xattr(&file, &Record { pinned: false, ..record })?;
-        let mut index = self.index.lock();
+        self.base.disk.update_record_xattr(&file, &Record { pinned: false, ..record })?;
+        let mut index = self.base.index.lock();
         index.set_pinned(id, false)?;
         index.set_pinned_until(id, until)?;
         drop(index);
@@ -79,13 +79,13 @@ impl AttributeWriter {
         let Some(target) = target.filter(|_| old.kind == RecordKind::File) else { return Ok(()) };
         let is_pinned = self.records.is_pinned(target);
         let must_last = is_pinned || self.records.is_synced(home, new)?;
-        if !must_last && self.index.lock().pinned_until(target).is_none() {
+        if !must_last && self.base.index.lock().pinned_until(target).is_none() {
             return Ok(());
         }
         let RecordLookup::Record(file, attr, mut record) = self.records.open_record(home, old, false)? else {
             return Err(key_not_found_error(&old.key));
         };
-        let more_bytes = attr.allocated_bytes().saturating_sub(self.index.lock().counted_bytes(target));
+        let more_bytes = attr.allocated_bytes().saturating_sub(self.base.index.lock().counted_bytes(target));
         if is_pinned && !record.pinned {
             self.quotas.check_pin_limit(home, &file, more_bytes, CountedPins::Pins)?;
         }
@@ -93,17 +93,17 @@ impl AttributeWriter {
             if must_last {
                 record.synced = self.write_out_value(id, &file)?;
                 record.pinned |= is_pinned;
-                self.disk.update_record_xattr(&file, &record)?;
+                self.base.disk.update_record_xattr(&file, &record)?;
             }
             if record.pinned {
-                self.index.lock().set_pinned(id, true)?;
+                self.base.index.lock().set_pinned(id, true)?;
             } else {
                 self.inherit_retention(home, [id, target], &file, more_bytes)?;
             }
             self.meter.recount(id, &file)?;
             self.lifetimes.update_deadline_after_change(id, &file)
         };
-        inherit().inspect_err(|_| self.index.lock().remeasure_later_after_error(id))
+        inherit().inspect_err(|_| self.base.index.lock().remeasure_later_after_error(id))
     }
 
     /// As in a put, a retention that would exceed the tenant's limit is left out.
@@ -114,7 +114,7 @@ impl AttributeWriter {
         file: &File,
         more_bytes: u64,
     ) -> Result<()> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let own = index.pinned_until(id);
         let until = index.pinned_until(target);
         let more = Usage { bytes: if own.is_some() { 0 } else { more_bytes }, keys: 0 };
@@ -125,7 +125,7 @@ impl AttributeWriter {
         }
         drop(index);
         if self.lifetimes.try_inherit_retention(file, until)? {
-            self.index.lock().set_pinned_until(id, until)?;
+            self.base.index.lock().set_pinned_until(id, until)?;
         }
         Ok(())
     }

@@ -15,30 +15,32 @@ impl AttributeWriter {
     /// record must be flagged as synced for that.
     pub(super) fn write_out_value(&self, id: NodeId, file: &File) -> Result<bool> {
         require_blocking_allowed("a sync")?;
-        self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::write_out(file))?;
-        if !self.root.notes_syncs && !self.horizon.was_created_before_last_sync(file) {
-            self.horizon.sync_filesystem_and_save_time()?;
+        self.base.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::write_out(file))?;
+        if !self.base.root.notes_syncs && !self.base.horizon.was_created_before_last_sync(file) {
+            self.base.horizon.sync_filesystem_and_save_time()?;
         }
-        Ok(self.root.notes_syncs)
+        Ok(self.base.root.notes_syncs)
     }
 
     /// fsync of a published value, or fdatasync with `data_only`. The value then survives a power loss, and
     /// the next start trusts it.
     pub(crate) fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
-        if self.disk.syncs_every_change() || self.horizon.was_created_before_last_sync(file) {
+        if self.base.disk.syncs_every_change() || self.base.horizon.was_created_before_last_sync(file) {
             let sync = |file: &File| if data_only { os::sync_data(file) } else { os::sync_file(file) };
-            return self.horizon.sync_record_or_mark_damaged(id.0, file, sync);
+            return self.base.horizon.sync_record_or_mark_damaged(id.0, file, sync);
         }
-        if !self.root.notes_syncs || self.records.is_in_legacy_directory(id) {
+        if !self.base.root.notes_syncs || self.records.is_in_legacy_directory(id) {
             return self
+                .base
                 .horizon
                 .sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))
-                .and_then(|()| self.horizon.sync_filesystem_and_save_time());
+                .and_then(|()| self.base.horizon.sync_filesystem_and_save_time());
         }
         if !is_marked_synced(file)? {
-            self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::write_out(file))?;
-            let note =
-                |file: &File, record| self.disk.update_record_xattr(file, &Record { synced: true, ..record });
+            self.base.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::write_out(file))?;
+            let note = |file: &File, record| {
+                self.base.disk.update_record_xattr(file, &Record { synced: true, ..record })
+            };
             match self.change_value_record_under_lock(id, "a directory has no value", note) {
                 // The value was unlinked meanwhile, so it need not survive.
                 Err(e) if e.kind() == Kind::NotFound => {}
@@ -47,6 +49,6 @@ impl AttributeWriter {
         }
         // This sync also makes the record's `synced` flag durable, and the rename that published the record if that
         // was recent.
-        self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))
+        self.base.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))
     }
 }

@@ -21,17 +21,21 @@ use crate::store::index::NodeState;
 impl DiskCheck {
     /// Returns whether the clock was set back behind the last sync's time, and that time can be corrected now.
     pub(in crate::store) fn is_last_sync_time_in_future(&self) -> bool {
-        self.root.notes_syncs && self.horizon.is_last_sync_time_in_future() && !self.disk.is_disk_failed()
+        self.base.root.notes_syncs
+            && self.base.horizon.is_last_sync_time_in_future()
+            && !self.base.disk.is_disk_failed()
     }
 
     /// Moves the time before which values count as durable back to the present. Opens every value, while requests go on.
     pub(in crate::store) fn correct_future_sync_time(&self) -> Result<()> {
-        self.horizon.reset_future_sync_time_to_now(|now| {
-            for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
+        self.base.horizon.reset_future_sync_time_to_now(|now| {
+            for id in
+                self.base.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none())
+            {
                 if self.removing.are_long_walks_told_to_stop() {
                     return Err(Error::new(Kind::Busy, "the store is being closed"));
                 }
-                self.disk.health().set_last_check_time_to_now();
+                self.base.disk.health().set_last_check_time_to_now();
                 match self.mark_synced_if_born_after(id, now) {
                     // The value is gone.
                     Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {}
@@ -51,10 +55,10 @@ impl DiskCheck {
             "a directory has no value",
             |file: &File, record| {
                 let born = os::born(file)?;
-                if record.synced || born < now || !self.horizon.is_before_last_sync(born) {
+                if record.synced || born < now || !self.base.horizon.is_before_last_sync(born) {
                     return Ok(());
                 }
-                self.disk.update_record_xattr(file, &Record { synced: true, ..record })
+                self.base.disk.update_record_xattr(file, &Record { synced: true, ..record })
             },
         )
     }

@@ -1,7 +1,5 @@
 //! `DiskCheck` probes and syncs the disk, corrects the last sync's time if the clock was set back, and deletes the values
 //! that a disk error has damaged. It starts the thread that does so.
-//!
-//! It may call `AttributeWriter`, `KeyTree`, `Removing`, `SpaceAllocator` and `Records`.
 
 mod clock_step;
 mod probes;
@@ -10,14 +8,8 @@ use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
 use crate::store::base::Base;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::report::errors::BackgroundErrorLog;
-use crate::store::report::events::StoreEventChannels;
-use crate::store::root::store_root::StoreRoot;
 use crate::store::space::SpaceAllocator;
 use crate::store::tree::KeyTree;
 
@@ -28,17 +20,12 @@ pub(crate) struct DiskCheck {
     removing: Arc<Removing>,
     capacity: Arc<SpaceAllocator>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    horizon: Arc<LastSyncTracker>,
-    index: Arc<CheckedIndexLock>,
-    events: Arc<StoreEventChannels>,
-    errors: Arc<BackgroundErrorLog>,
-    root: Arc<StoreRoot>,
+    base: Arc<Base>,
 }
 
 impl DiskCheck {
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         capacity: &Arc<SpaceAllocator>,
         removing: &Arc<Removing>,
@@ -51,12 +38,7 @@ impl DiskCheck {
             removing: Arc::clone(removing),
             capacity: Arc::clone(capacity),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            horizon: Arc::clone(&base.horizon),
-            index: Arc::clone(&base.index),
-            events: Arc::clone(&base.events),
-            errors: Arc::clone(&base.errors),
-            root: Arc::clone(&base.root),
+            base: Arc::clone(base),
         }
     }
 }

@@ -50,23 +50,23 @@ fn is_value(node: &Node) -> bool {
 impl DiskCheck {
     /// Starts the thread that checks the disk periodically, and after an error.
     pub(in crate::store) fn start_disk_check(self: &Arc<Self>) -> Result<()> {
-        self.disk.health().set_last_check_time_to_now();
+        self.base.disk.health().set_last_check_time_to_now();
         let disk_check = Arc::downgrade(self);
-        let signal = Arc::clone(self.disk.health().checker_wake_signal());
+        let signal = Arc::clone(self.base.disk.health().checker_wake_signal());
         let run = move || {
             let mut pause = limits::DISK_PROBE_INTERVAL;
             let mut sync_due = Instant::now() + limits::SYNC_INTERVAL;
             let mut failed_checks = 0_u64;
             while signal.wait(pause) {
                 let Some(disk_check) = disk_check.upgrade() else { return };
-                let health = disk_check.disk.health();
+                let health = disk_check.base.disk.health();
                 let is_sync_due = Instant::now() >= sync_due;
                 if is_sync_due {
                     sync_due = Instant::now() + limits::SYNC_INTERVAL;
                 }
                 disk_check.check_disk(
                     health.take_check_request()
-                        || is_sync_due && disk_check.horizon.has_unsynced_publications(),
+                        || is_sync_due && disk_check.base.horizon.has_unsynced_publications(),
                 );
                 if disk_check.is_last_sync_time_in_future()
                     && let Err(e) = disk_check.correct_future_sync_time()
@@ -94,41 +94,41 @@ impl DiskCheck {
     /// deletes the values that may be damaged.
     pub(in crate::store) fn check_disk(&self, syncs: bool) {
         const SYNCING: &str = "cannot sync the store, so recent writes may not be on the disk";
-        let health = self.disk.health();
-        self.disk.detect_quota_hidden_from_statfs();
+        let health = self.base.disk.health();
+        self.base.disk.detect_quota_hidden_from_statfs();
         let known = health.error_sequence_number();
         let needs_recovery = health.is_failed() || health.has_unresolved_writeback_loss();
-        let probed = write_and_sync_probe_block(self.disk.data_dir())
+        let probed = write_and_sync_probe_block(self.base.disk.data_dir())
             .and_then(|()| self.require_store_file_exists(layout::DATA));
         let probed = probed.inspect_err(|e| health.mark_failed(e));
         let whole = self.require_store_files_exist();
-        self.errors.note_task_outcome("the store is damaged", &whole);
+        self.base.errors.note_task_outcome("the store is damaged", &whole);
         self.renew_times_of_store_files();
         if whole.is_ok() && probed.is_ok() {
             self.records.ensure_all_tenant_dirs();
         }
         if needs_recovery && probed.is_ok() {
-            if self.horizon.sync_to_recover_failed_disk(known) {
+            if self.base.horizon.sync_to_recover_failed_disk(known) {
                 log::warn!("the store's disk works again");
             }
             if health.has_unresolved_writeback_loss() && !health.is_failed() {
                 let dropped = self
                     .delete_possibly_damaged_values()
                     .map(|()| health.clear_loss_unless_newer_error(known));
-                self.errors.note_task_outcome(
+                self.base.errors.note_task_outcome(
                     "cannot delete the values that a write error may have damaged",
                     &dropped,
                 );
             }
         }
         if syncs || needs_recovery || probed.is_err() {
-            let synced = self.horizon.sync_filesystem_and_save_time();
+            let synced = self.base.horizon.sync_filesystem_and_save_time();
             if !health.is_failed() {
-                self.errors.note_task_outcome(SYNCING, &synced);
+                self.base.errors.note_task_outcome(SYNCING, &synced);
             }
         }
         if !health.is_failed() {
-            self.errors.note_task_outcome(
+            self.base.errors.note_task_outcome(
                 "cannot delete a value whose write has failed",
                 &self.delete_values_with_write_errors(),
             );
@@ -141,7 +141,7 @@ impl DiskCheck {
 
     /// Requests a probe of the disk, and waits until a check has ended. Returns false if the checks have stopped.
     pub(crate) fn request_and_await_disk_check(&self) -> bool {
-        let health = self.disk.health();
+        let health = self.base.disk.health();
         let began = Instant::now();
         health.checker_wake_signal().wake();
         while health.status().check_age >= began.elapsed() {
@@ -163,7 +163,8 @@ impl DiskCheck {
     fn renew_times_of_store_files(&self) {
         for name in [layout::SUPERBLOCK, layout::LEDGER, layout::LOCK, layout::ATTACHED] {
             let renew = |file| os::set_times(file, SetTime::Now, SetTime::Now);
-            if let Err(e) = self.root.dir.open_file(name, false).and_then(|file| file.map(renew).transpose())
+            if let Err(e) =
+                self.base.root.dir.open_file(name, false).and_then(|file| file.map(renew).transpose())
             {
                 log::debug!("cannot renew the times of {name}: {e}");
             }
@@ -172,34 +173,34 @@ impl DiskCheck {
 
     /// Fails if `name` is missing from the store. An I/O error is ignored here, since the probe reports it.
     fn require_store_file_exists(&self, name: &str) -> Result<()> {
-        let Ok(None) = self.root.dir.stat(name) else { return Ok(()) };
-        let store = self.root.path.display();
+        let Ok(None) = self.base.root.dir.stat(name) else { return Ok(()) };
+        let store = self.base.root.path.display();
         let why = format!("{store}/{name} was deleted (for a new store, empty {store} and mount or reload)");
         Err(Error::new(Kind::Corrupt, why))
     }
 
     /// Makes the kernel drop its cached entries of values, so that a test for a key's existence misses too.
     fn invalidate_values_in_kernel_cache(&self) {
-        for id in self.index.nodes_where(|node| is_value(node) && node.is_referred_to()) {
-            let index = self.index.lock();
+        for id in self.base.index.nodes_where(|node| is_value(node) && node.is_referred_to()) {
+            let index = self.base.index.lock();
             let Ok(node) = index.linked(id) else { continue };
             let event = Event::Ages { parent: index.parent_of(node), name: node.name.clone(), node: id };
             drop(index);
-            self.events.send(event);
+            self.base.events.send(event);
         }
     }
 
     /// Deletes every value that a write error may have damaged. Requests are served meanwhile, and miss such values.
     fn delete_possibly_damaged_values(&self) -> Result<()> {
-        let lost_values = || self.disk.health().status().lost_values;
+        let lost_values = || self.base.disk.health().status().lost_values;
         let before = lost_values();
         let mut outcome = Ok(());
-        for id in self.index.nodes_where(is_value) {
+        for id in self.base.index.nodes_where(is_value) {
             if self.removing.are_long_walks_told_to_stop() {
                 return Err(Error::new(Kind::Busy, "the store is being closed"));
             }
-            self.disk.health().require_working()?;
-            self.disk.health().set_last_check_time_to_now();
+            self.base.disk.health().require_working()?;
+            self.base.disk.health().set_last_check_time_to_now();
             outcome = outcome.and(self.delete_if_possibly_damaged(id));
         }
         let message = format!(
@@ -207,13 +208,13 @@ impl DiskCheck {
             lost_values() - before
         );
         log::warn!("{message}");
-        self.errors.note_error(message);
+        self.base.errors.note_error(message);
         outcome
     }
 
     /// Deletes the values whose own file has had a write error.
     pub(in crate::store) fn delete_values_with_write_errors(&self) -> Result<()> {
-        let health = self.disk.health();
+        let health = self.base.disk.health();
         let drop_one =
             |value| self.delete_if_possibly_damaged(NodeId(value)).map(|()| health.forget_damaged(value));
         health.damaged_values().into_iter().map(drop_one).fold(Ok(()), Result::and)
@@ -229,8 +230,8 @@ impl DiskCheck {
 
     /// The disk's health for the status. A stand-in store reports the drive that it replaces as a failed disk.
     pub(crate) fn disk_status(&self) -> DiskStatus {
-        let status = self.disk.health().status();
-        let failure = self.disk.missing_drive().map(|drive| drive.failure()).or(status.failure);
+        let status = self.base.disk.health().status();
+        let failure = self.base.disk.missing_drive().map(|drive| drive.failure()).or(status.failure);
         DiskStatus { failure, ..status }
     }
 
@@ -240,7 +241,7 @@ impl DiskCheck {
             self.capacity.note_filesystem_quota_refusal();
         }
         let is_failure = !error.is_full_disk() && error.kind() != Kind::Corrupt;
-        if self.errors.count_request_error(error.errno()) && !self.disk.is_disk_failed() {
+        if self.base.errors.count_request_error(error.errno()) && !self.base.disk.is_disk_failed() {
             log::error!(
                 "{error} (more errors of this kind are not logged until a minute passes without one)"
             );
@@ -250,19 +251,20 @@ impl DiskCheck {
             is_failure,
         );
         if is_failure {
-            self.disk.health().request_check();
+            self.base.disk.health().request_check();
         }
     }
 
     /// Sets `last_error`, which all tenants can read, so `cause` names no key. The store's path is public anyway.
     fn set_last_disk_error(&self, cause: &str, is_failure: bool) {
         let advice = if is_failure { " (the kernel's log says more)" } else { "" };
-        self.errors
-            .note_error(format!("the disk of the store {}: {cause}{advice}", self.root.path.display()));
+        self.base
+            .errors
+            .note_error(format!("the disk of the store {}: {cause}{advice}", self.base.root.path.display()));
     }
 
     /// The number of requests that failed with an error of the disk, by errno.
     pub(crate) fn error_counts_by_errno(&self) -> Vec<(i32, u64)> {
-        self.errors.request_errors()
+        self.base.errors.request_errors()
     }
 }

@@ -31,8 +31,14 @@ impl ValueEditor {
         reads: bool,
     ) -> Result<Option<(Arc<File>, Attr)>> {
         // Only in a tenant that never evicts does the daemon see, and so can refuse, each write.
-        let evicting =
-            self.index.lock().tenant_of(id).ok().filter(|it| !it.never_evicts()).map(|it| it.home.number);
+        let evicting = self
+            .base
+            .index
+            .lock()
+            .tenant_of(id)
+            .ok()
+            .filter(|it| !it.never_evicts())
+            .map(|it| it.home.number);
         if let Some(tenant) = evicting {
             self.meter.refuse_if_open_files_exceed_quota(tenant)?;
         }
@@ -45,7 +51,7 @@ impl ValueEditor {
 
     /// The checksum that a value had before its present editors came, if it had one.
     pub(crate) fn checksum_before_edit(&self, id: NodeId) -> Option<Arc<ChecksumBeforeEdit>> {
-        self.writes.checksum_before_edit(id)
+        self.base.writes.checksum_before_edit(id)
     }
 
     pub(crate) fn outdate_checksum(&self, id: NodeId) {
@@ -63,7 +69,7 @@ impl ValueEditor {
         id: NodeId,
         opener: Option<Opener>,
     ) -> Result<Option<(Arc<File>, Attr)>> {
-        self.disk.health().require_working()?;
+        self.base.disk.health().require_working()?;
         self.reader.verify_checksum_before_use(id)?;
         self.mover.copy_mooncake_value_into_store(id)?;
         let Ok((tenant_epoch, _)) = self.records.tenant_epoch_and_record_path(id) else { return Ok(None) };
@@ -77,14 +83,14 @@ impl ValueEditor {
                 Ok(None)
             }
             RecordLookup::Record(file, attr, _)
-                if self.horizon.check_for_writeback_damage(id.0, &file, &attr)? =>
+                if self.base.horizon.check_for_writeback_damage(id.0, &file, &attr)? =>
             {
                 drop(locked);
                 self.records.drop_if_damaged_by_write_error(id).map(|()| None)
             }
             RecordLookup::Record(file, attr, mut record) => {
-                self.horizon.note_unsynced_edit();
-                self.writes.increment_edit_count(id);
+                self.base.horizon.note_unsynced_edit();
+                self.base.writes.increment_edit_count(id);
                 let checksum = record.checksum.filter(|_| !record.editing);
                 let before = checksum.map(|value| ChecksumBeforeEdit::new(value, record.payload_bytes));
                 if !record.editing {
@@ -96,18 +102,18 @@ impl ValueEditor {
                         // back, and clear the `origin` field, since the metadata may have no room for two keys.
                         (record.key, record.origin) = (on_disk.key.clone(), None);
                     }
-                    self.disk.update_record_xattr(&file, &record)?;
+                    self.base.disk.update_record_xattr(&file, &record)?;
                     self.meter.count_freed_blocks(id, &file, &attr);
                 }
                 {
-                    let mut index = self.index.lock();
+                    let mut index = self.base.index.lock();
                     index.add_writers(id, 1)?;
                     index.opened(id, opener, None);
                 }
                 let file = Arc::new(file);
                 self.meter.start_sampling_edited_value(id, &file);
                 if let Some(before) = before {
-                    self.writes.keep_checksum_before_edit(id, before);
+                    self.base.writes.keep_checksum_before_edit(id, before);
                 }
                 Ok(Some((file, attr)))
             }
@@ -125,7 +131,7 @@ impl ValueEditor {
 
     /// Notes the checksum that an editor states for what it has written. The record gets it at the end of the edit.
     pub(crate) fn state_checksum(&self, id: NodeId, file: &File, checksum: u64) -> Result<()> {
-        self.writes.note_stated_checksum(id, StatedChecksum::new(checksum, file)?);
+        self.base.writes.note_stated_checksum(id, StatedChecksum::new(checksum, file)?);
         Ok(())
     }
 
@@ -146,7 +152,7 @@ impl ValueEditor {
         let ended = self.remove_writer_and_finalize_if_last(id, file, streamed_sum);
         // Release the space that was promised to the open value (its grant) only now. Before the call above, the tenant's
         // usage did not include everything that was written.
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         index.release_space_grant_unless_written(id);
         // The value can be evicted from now on.
         index.waiting.wake(None);
@@ -163,12 +169,12 @@ impl ValueEditor {
         streamed_sum: Option<ChecksumComputedWithoutLock>,
     ) -> Result<()> {
         let (left, linked) = {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             let linked = index.linked(id).is_ok();
             (index.add_writers(id, -1), linked)
         };
         // Writers that need space wait for values listed as edited, so unlist this one only now that it is evictable.
-        let stated_sum = self.writes.remove_editor(id);
+        let stated_sum = self.base.writes.remove_editor(id);
         if left? > 0 {
             return Ok(());
         }
@@ -176,7 +182,7 @@ impl ValueEditor {
             // The value was unlinked and its last writer is done, so its size is no longer sampled as a growing file's. A
             // reader may still keep the file open, so count the space as that of an open, deleted file.
             let bytes = os::stat(file)?.allocated_bytes();
-            self.index.lock().set_unlinked_bytes(id, bytes);
+            self.base.index.lock().set_unlinked_bytes(id, bytes);
             return Ok(());
         }
         if self.capacity.evict_if_grown_past_quota(id, os::stat(file)?.allocated_bytes()) {
@@ -190,7 +196,7 @@ impl ValueEditor {
         stall!("edit.settle");
         let finalized = self.store_final_length_and_checksum(id, file, stated_sum.or(streamed_sum));
         if finalized.is_err() {
-            self.run_state.invalidate_checkpoint();
+            self.base.run_state.invalidate_checkpoint();
         }
         finalized
     }
@@ -204,12 +210,12 @@ impl ValueEditor {
     ) -> Result<()> {
         // Compute the checksum before locking the key, or lookups of the key would wait for the read.
         let sum = known_sum
-            .filter(|s| s.edits == self.writes.edit_count_of(id))
+            .filter(|s| s.edits == self.base.writes.edit_count_of(id))
             .or_else(|| self.reader.checksum_without_key_lock(id, file));
         let Some(locked) = self.records.lock_key(id)? else { return Ok(()) };
         let place = &locked.place;
         // Another editor has opened the value meanwhile, and will finalize the record.
-        if self.index.lock().get(id)?.writers > 0 {
+        if self.base.index.lock().get(id)?.writers > 0 {
             return Ok(());
         }
         let packed = read_record_attribute(file)?;
@@ -219,7 +225,7 @@ impl ValueEditor {
         let mut _reservation = None;
         if record.editing || record.payload_bytes != attr.size_bytes {
             let growth_bytes = attr.size_bytes.saturating_sub(record.payload_bytes);
-            self.index.lock().traffic.count_written(locked.tenant_epoch.number, growth_bytes);
+            self.base.index.lock().traffic.count_written(locked.tenant_epoch.number, growth_bytes);
             record.editing = false;
             record.payload_bytes = attr.size_bytes;
             record.checksum = match sum {
@@ -228,15 +234,15 @@ impl ValueEditor {
                 Some(_) => self.reader.checksum_without_key_lock(id, file).map(|s| s.value),
                 None => None,
             };
-            if self.disk.syncs_every_change() {
-                self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))?;
+            if self.base.disk.syncs_every_change() {
+                self.base.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))?;
             }
-            let written = self.disk.write_complete_value_xattr(file, &record);
+            let written = self.base.disk.write_complete_value_xattr(file, &record);
             match written.and_then(|()| self.capacity.reserve_blocks_beyond_space_grant(id, file, &attr)) {
                 // The disk or the tenant is full, but the edit has already taken effect. Store the metadata without
                 // the checksum, which may need a new block and is optional.
                 Err(e) if e.is_full_disk() || e.kind() == Kind::TenantQuota => {
-                    self.disk.update_record_xattr(file, &Record { checksum: None, ..record })?
+                    self.base.disk.update_record_xattr(file, &Record { checksum: None, ..record })?
                 }
                 reserved => _reservation = reserved?,
             }
@@ -264,8 +270,8 @@ impl ValueEditor {
             self.capacity
                 .truncate_and_adjust_space_grant(id, file, size_bytes, || os::truncate(file, size_bytes))
         };
-        if self.horizon.may_lose_changes_with_drive() && size_bytes < os::stat(file)?.size_bytes {
-            return self.horizon.change_lastingly(file, truncate);
+        if self.base.horizon.may_lose_changes_with_drive() && size_bytes < os::stat(file)?.size_bytes {
+            return self.base.horizon.change_lastingly(file, truncate);
         }
         truncate()
     }
@@ -273,7 +279,7 @@ impl ValueEditor {
     /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or
     /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
     pub(crate) fn enforce_limits_at_edit_close(&self, id: NodeId, file: &File) -> Result<()> {
-        self.writes.note_editor_flushed(id);
+        self.base.writes.note_editor_flushed(id);
         self.capacity.require_edited_value_within_quota(id)?;
         self.capacity.require_edited_size_within_quota(id, os::stat(file)?.allocated_bytes())?;
         self.attributes.unpin_and_fail_if_over_pin_limit(id, file)

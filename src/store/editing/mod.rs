@@ -1,6 +1,4 @@
 //! `ValueEditor` begins and ends edits of a value in place. It owns no state.
-//!
-//! It may call `AttributeWriter`, `RecordMover`, `ValueReader`, and the lower-level components among its fields.
 
 pub mod edit;
 pub(super) mod unlinked;
@@ -9,17 +7,12 @@ use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
 use crate::store::base::Base;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::hits::HitCounter;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::OpenWriteTable;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
-use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::space::SpaceAllocator;
 
 /// Edits values in place.
@@ -32,17 +25,13 @@ pub(crate) struct ValueEditor {
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    horizon: Arc<LastSyncTracker>,
-    index: Arc<CheckedIndexLock>,
-    writes: Arc<OpenWriteTable>,
-    run_state: Arc<StartupRecoveryState>,
+    base: Arc<Base>,
 }
 
 impl ValueEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
@@ -61,11 +50,7 @@ impl ValueEditor {
             lifetimes: Arc::clone(lifetimes),
             meter: Arc::clone(meter),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            horizon: Arc::clone(&base.horizon),
-            index: Arc::clone(&base.index),
-            writes: Arc::clone(&base.writes),
-            run_state: Arc::clone(&base.run_state),
+            base: Arc::clone(base),
         }
     }
 }

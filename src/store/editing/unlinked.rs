@@ -25,7 +25,7 @@ impl ValueEditor {
     pub(crate) fn flag_unlinked_value_as_edited(&self, file: &File) -> Result<()> {
         match record_of(file).filter(|record| !record.editing) {
             Some(record) => {
-                self.disk.update_record_xattr(file, &Record { editing: true, checksum: None, ..record })
+                self.base.disk.update_record_xattr(file, &Record { editing: true, checksum: None, ..record })
             }
             None => Ok(()),
         }
@@ -38,7 +38,7 @@ impl ValueEditor {
         // Without the lock, another editor's close of such a value could clear the editing flag that is set here.
         let _key = self.records.lock_key(id)?;
         self.flag_unlinked_value_as_edited(file)?;
-        self.index.lock().add_writers(id, 1)?;
+        self.base.index.lock().add_writers(id, 1)?;
         self.meter.start_sampling_edited_value(id, file);
         Ok(())
     }

@@ -89,7 +89,7 @@ impl Evictor {
             return false;
         }
         let all = index.charged().keys;
-        let is_short = own < all && all >= percent(most, self.settings.quota.low_percent);
+        let is_short = own < all && all >= percent(most, self.base.settings.quota.low_percent);
         if tenant.never_evicts() {
             let kept = self.keys_kept_for_others(index, tenant, most);
             return is_short || kept > 0 && own.saturating_add(kept) >= most;
@@ -100,7 +100,7 @@ impl Evictor {
 
     /// Refuses another file in `parent` if its tenant has too many open. A staged or deleted one takes an inode too.
     pub(in crate::store) fn admit_open_file(&self, parent: NodeId) -> Result<()> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let tenant = index.tenant_of(parent)?;
         if tenant.quota_bytes.is_some()
             && index.open_node_count(tenant.home.number) >= self.allowance(&index, tenant, MIN_ALLOWANCE)
@@ -138,13 +138,13 @@ impl Evictor {
 
     /// Whether a tenant may get another key, which may be empty. Without a quota, only the store's limits apply.
     fn has_room_for_empty_key(&self, index: &Index, tenant: &TenantEntry) -> bool {
-        let least = MIN_ALLOWANCE.min(self.settings.quota.max_keys.unwrap_or(u64::MAX) / 8);
+        let least = MIN_ALLOWANCE.min(self.base.settings.quota.max_keys.unwrap_or(u64::MAX) / 8);
         tenant.quota_bytes.is_none() || index.empty_key_count(tenant) < self.allowance(index, tenant, least)
     }
 
     /// Makes room for a new directory in `parent`, at the cost of its own tenant.
     pub(in crate::store) fn admit_directory(&self, parent: NodeId) -> Result<()> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let tenant = index.tenant_of(parent)?;
         if self.has_room_for_directory(&index, tenant) {
             return Ok(());
@@ -174,7 +174,7 @@ impl Evictor {
         self.admit_open_file(parent)?;
         let mut evicted = 0;
         while evicted < limits::EVICTED_FOR_ROOM {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             let tenant = index.tenant_of(parent)?;
             if self.has_room_for_empty_key(&index, tenant)
                 && (evicted > 0 || !self.crowds_others_out(&index, tenant))

@@ -19,7 +19,7 @@ impl Evictor {
         reserved_bytes: u64,
     ) -> Result<()> {
         let except = VictimSearchExclusions { protect: put.replaces, frees_disk: true, ..Default::default() };
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let deleted_before = index.open_bytes.unlinked_bytes_of_tenant(put.tenant);
         let mut evicted_bytes = 0_u64;
         while deleted_before > 0
@@ -46,7 +46,7 @@ impl Evictor {
                 };
                 evicted_bytes += if is_gone { bytes } else { 0 };
             }
-            index = self.index.lock();
+            index = self.base.index.lock();
         }
         Ok(())
     }

@@ -81,14 +81,14 @@ impl Evictor {
         let space = self.quotas.sample_disk(0).ok();
         let lacks_inodes = space.is_some_and(|space| {
             space.available_inodes
-                < 2 * free_inodes_kept_by_eviction(&space) + self.disk.min_free_inodes(&space)
+                < 2 * free_inodes_kept_by_eviction(&space) + self.base.disk.min_free_inodes(&space)
         });
         // Other programs can fill the disk for a while, and that must not cost a program the directories it relies on.
         let least_disk_bytes = space
             .map_or(u64::MAX, |space| free_bytes_kept_by_eviction(&space))
             .min(4 * limits::MIN_EMPTY_DIRECTORIES_KEPT as u64 * GRANT_BLOCK_BYTES);
         let mut surplus = Vec::new();
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         for (tenant, tally) in tenants_with_reclaimable_dirs(&index) {
             let pressure = NearlyFullLimits {
                 full_quota: self.smallest_nearly_full_limit_bytes(&index, tenant, least_disk_bytes),
@@ -134,7 +134,7 @@ impl Evictor {
             return None;
         }
         let only = limit.tenant();
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let tenants = tenants_with_reclaimable_dirs(&index).map(|(tenant, tally)| {
             (tally.empty_directory_count(DirectoryStorageCost::Block), tenant.home.number)
         });
@@ -152,7 +152,7 @@ impl Evictor {
     ) -> Option<u64> {
         let is_full = |level: &EvictionGoal| {
             level.limit.used_by_published_records(index)
-                >= percent(level.size, self.settings.quota.low_percent) / 10 * 9
+                >= percent(level.size, self.base.settings.quota.low_percent) / 10 * 9
         };
         let of_bytes = self
             .quotas
@@ -180,7 +180,7 @@ impl Evictor {
         turn: TimeSlice,
     ) -> usize {
         let mut candidates =
-            self.index.lock().empty_directories(tenant, cost, limits::DIRECTORY_RECLAIM_SAMPLE_SIZE);
+            self.base.index.lock().empty_directories(tenant, cost, limits::DIRECTORY_RECLAIM_SAMPLE_SIZE);
         candidates.sort_unstable();
         let mut reclaimed = 0;
         for candidate in candidates.iter().take(count.min(limits::DIRECTORY_RECLAIM_SAMPLE_SIZE / 2)) {
@@ -196,7 +196,7 @@ impl Evictor {
     }
 
     fn reclaim_directory_if_unused(&self, id: NodeId) -> Result<bool> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let node = index.linked(id)?;
         let parent = index.parent_of(node);
         let name = node.name.clone();
@@ -208,7 +208,7 @@ impl Evictor {
             index.note_directory_use(id.slot());
             index.dir_mut(id)?.in_kernel = KernelForgetStage::Invalidated;
             drop(index);
-            self.events.send(Event::Ages { parent, name, node: id });
+            self.base.events.send(Event::Ages { parent, name, node: id });
             return Ok(false);
         }
         drop(index);
@@ -219,7 +219,7 @@ impl Evictor {
         };
         let went = self.records.remove_dir_if(id, is_unused)?;
         if went {
-            self.events.send_entry_gone(parent, &name, id);
+            self.base.events.send_entry_gone(parent, &name, id);
         }
         Ok(went)
     }

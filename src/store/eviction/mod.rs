@@ -1,8 +1,6 @@
 //! `Evictor` chooses and deletes keys and empty directories, for a limit, a command or expiry. It owns the state of
 //! the evictions that are under way. An eviction takes its victim's key lock, so nothing that may evict is called
 //! while a key's lock is held.
-//!
-//! It may call `KeyLifetimes`, `SpaceMeter`, `Quotas` and `Records`.
 
 pub(super) mod admission;
 mod allowance;
@@ -18,20 +16,12 @@ mod watermarks;
 
 use std::sync::Arc;
 
-use crate::config::StoreSettings;
 use crate::store::base::Base;
-use crate::store::counters::Counters;
-use crate::store::disk::Disk;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
-use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
-use crate::store::report::errors::BackgroundErrorLog;
-use crate::store::report::events::StoreEventChannels;
-use crate::store::report::sizing::SharedHitRatioEstimator;
 use crate::sync::{Condvar, Mutex};
 
 /// Evicts and expires keys.
@@ -46,21 +36,14 @@ pub(crate) struct Evictor {
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    index: Arc<CheckedIndexLock>,
-    writes: Arc<OpenWriteTable>,
-    events: Arc<StoreEventChannels>,
-    errors: Arc<BackgroundErrorLog>,
-    sizing: Arc<SharedHitRatioEstimator>,
-    counters: Arc<Counters>,
-    settings: Arc<StoreSettings>,
+    base: Arc<Base>,
 }
 
-tables!(Evictor { swap_credits, unfinished } except { lifetimes, meter, quotas, records, disk, index, writes, errors, sizing, settings });
+tables!(Evictor { swap_credits, unfinished } except { lifetimes, meter, quotas, records, base });
 
 impl Evictor {
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
@@ -75,14 +58,7 @@ impl Evictor {
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            index: Arc::clone(&base.index),
-            writes: Arc::clone(&base.writes),
-            events: Arc::clone(&base.events),
-            errors: Arc::clone(&base.errors),
-            sizing: Arc::clone(&base.sizing),
-            counters: Arc::clone(&base.counters),
-            settings: Arc::clone(&base.settings),
+            base: Arc::clone(base),
         }
     }
 }

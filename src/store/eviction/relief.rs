@@ -118,13 +118,13 @@ impl Evictor {
         level: EvictionGoal,
         purpose: DiskEvictionPurpose,
     ) -> EvictionGoal {
-        let used = level.limit.used(&self.index.lock());
+        let used = level.limit.used(&self.base.index.lock());
         let most = match level.limit {
             CapacityLimit::DiskBytes if used > level.target => self.max_bytes_worth_evicting(purpose),
             // On XFS, a disk filled by another program also runs out of inodes. If evicting cannot relieve the disk, do
             // not evict for inodes either.
             CapacityLimit::Inodes
-                if self.disk.free_space_samples().is_nearly_full()
+                if self.base.disk.free_space_samples().is_nearly_full()
                     && self.max_bytes_worth_evicting(purpose) == 0 =>
             {
                 0
@@ -138,7 +138,7 @@ impl Evictor {
     fn max_bytes_worth_evicting(&self, purpose: DiskEvictionPurpose) -> u64 {
         let own = || {
             let written = self.meter.uncounted_bytes_being_written();
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             (
                 index.usage.bytes + index.unlinked_bytes + written,
                 written,
@@ -148,20 +148,20 @@ impl Evictor {
         // Measure the store's own use before and after the free space, and take the larger, so that concurrent writes and
         // evictions are not mistaken for another program's use.
         let before = own();
-        let Ok(space) = self.disk.measure_usable_space() else { return u64::MAX };
+        let Ok(space) = self.base.disk.measure_usable_space() else { return u64::MAX };
         let after = own();
         let own = before.0.max(after.0);
         let written = before.1.max(after.1);
-        if self.disk.min_free_deficit(&space) > written {
+        if self.base.disk.min_free_deficit(&space) > written {
             return u64::MAX;
         }
         let others = space.total_bytes.saturating_sub(space.available_bytes).saturating_sub(own);
         let defended = free_bytes_kept_by_eviction(&space).max(limits::RELIEF_LEAST_BYTES);
-        let used = self.index.lock().charged().bytes;
+        let used = self.base.index.lock().charged().bytes;
         let found = DiskUseMeasurement {
             others_bytes: others,
             doubt_bytes: before.0.abs_diff(after.0) + after.2,
-            coming_bytes: self.disk.evicted_bytes_not_yet_freed(),
+            coming_bytes: self.base.disk.evicted_bytes_not_yet_freed(),
             written_bytes: written,
         };
         let in_quota = self.quotas.learned_filesystem_quotas().bytes_of(None).unwrap_or(u64::MAX);
@@ -188,7 +188,7 @@ impl Evictor {
             if reports_too_large || times == 0 {
                 log::warn!("{sentence}");
             }
-            self.errors.note_error(sentence.to_owned());
+            self.base.errors.note_error(sentence.to_owned());
         }
         most.min(used.saturating_sub(stays))
     }

@@ -74,7 +74,7 @@ impl Evictor {
     /// Evicts up to `count` keys, choosing only keys whose deletion frees an inode on the store's disk. Returns the number
     /// of keys freed, including those that concurrent evictors have deleted towards the same target.
     pub(in crate::store) fn evict_keys_to_free_inodes(&self, count: usize, by: EvictionRequester) -> u64 {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let used = CapacityLimit::Inodes.used(&index);
         let target = used.saturating_sub(count as u64);
         let level = EvictionGoal { target, ..self.quotas.eviction_goal_of(&index, CapacityLimit::Inodes) };
@@ -122,7 +122,7 @@ impl Evictor {
                 Err(end) if by.tenant().is_none() => break end,
                 Err(_) if self.reclaim_directories_for_space(level.limit) => {}
                 Err(end) => {
-                    let index = self.index.lock();
+                    let index = self.base.index.lock();
                     let lacking = by.amount_still_to_free(&index, level);
                     if lacking == 0 {
                         // Enough space has just been freed. The put must recheck the limit, as another put may take it.

@@ -29,14 +29,14 @@ impl Evictor {
             // A removal has closed the tenant and will delete the victim, so do not count a failed eviction.
             return evicted.map(|_| false);
         }
-        let counters = [&*self.counters, &*tenant_epoch.counters];
+        let counters = [&*self.base.counters, &*tenant_epoch.counters];
         if let Ok(Some(bytes)) = evicted {
             counters.iter().for_each(|counters| counters.count_evicted(reason, bytes, waited));
         } else if let Err(e) = &evicted {
             counters.iter().for_each(|counters| _ = counters.eviction_errors.fetch_add(1, Ordering::Relaxed));
             let sentence = format!("cannot evict: {e}");
             log::warn!("{sentence}");
-            self.errors.note_error_about(ErrorSubject::Keys(tenant_epoch.tenant.clone()), sentence);
+            self.base.errors.note_error_about(ErrorSubject::Keys(tenant_epoch.tenant.clone()), sentence);
         }
         evicted.map(|bytes| bytes.is_some())
     }
@@ -56,8 +56,8 @@ impl Evictor {
         }
         let modified = self.delete_victim(&locked)?;
         // Count the bytes as about to be freed by the filesystem before the index stops counting them.
-        let bytes = self.index.lock().counted_bytes(id);
-        self.disk.note_evicted(bytes);
+        let bytes = self.base.index.lock().counted_bytes(id);
+        self.base.disk.note_evicted(bytes);
         self.unlink_and_report(&locked, reason, modified).map(Some)
     }
 
@@ -67,7 +67,7 @@ impl Evictor {
         if reason == Reason::Expired && !self.lifetimes.is_expired_on_disk(locked)? {
             return Ok(false);
         }
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let id = locked.id;
         // A value that has outgrown its quota is evicted even if it is pinned or being written.
         let is_free =
@@ -83,12 +83,13 @@ impl Evictor {
         match self.records.delete_legacy_copy_and_record(locked) {
             Ok(AppliedDiskChange { outcome: Ok(modified) }) => Ok(modified),
             Ok(AppliedDiskChange { outcome: Err(e) }) => {
-                self.errors
+                self.base
+                    .errors
                     .note_private_error(format!("an evicted key may reappear after a power loss: {e}"));
                 Ok(None)
             }
             Err(e) => {
-                self.index.lock().order.postpone(locked.id.slot(), *number);
+                self.base.index.lock().order.postpone(locked.id.slot(), *number);
                 log::warn!("{} of tenant {tenant} cannot be evicted: {e}", locked.place.key);
                 // The error reaches the status, which other tenants can read, so it does not name the key.
                 Err(Error::new(e.kind(), format!("a key of tenant {tenant}: {e}")))
@@ -103,22 +104,22 @@ impl Evictor {
         reason: Reason,
         modified: Option<Timespec>,
     ) -> Result<u64> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let id = locked.id;
         let node = index.linked(id)?;
         let parent = index.id_of(node.parent);
         let name = node.name.clone();
         let bytes = node.blocks * 512;
-        let report = self.events.build_eviction_event(&index, id, reason);
+        let report = self.base.events.build_eviction_event(&index, id, reason);
         index.traffic.count_eviction(locked.tenant_epoch.number, id.slot(), bytes, modified);
         index.credit_victim_space_to_put(id);
         index.unlink_for_later(id, Timespec::now())?;
         drop(index);
         if matches!(reason, Reason::Expired | Reason::Command) {
-            self.sizing.record_unlink(locked.place.name);
+            self.base.sizing.record_unlink(locked.place.name);
         }
-        self.events.send_entry_gone(parent, &name, id);
-        self.events.publish_to_events_file(report);
+        self.base.events.send_entry_gone(parent, &name, id);
+        self.base.events.publish_to_events_file(report);
         Ok(bytes)
     }
 }

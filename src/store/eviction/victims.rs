@@ -96,7 +96,7 @@ impl<'a> ClaimedVictim<'a> {
 
 impl Drop for ClaimedVictim<'_> {
     fn drop(&mut self) {
-        let mut index = self.evicting.index.lock();
+        let mut index = self.evicting.base.index.lock();
         index.departures.victims.remove(&self.id);
         if index.linked(self.id).is_ok() {
             // The key was not evicted after all, so wake the waiting puts, which may evict it.
@@ -138,7 +138,7 @@ enum VictimChoice {
 
 impl<'a> VictimChooser<'a> {
     pub(super) fn new(evicting: &'a Evictor, level: EvictionGoal, by: EvictionRequester) -> Self {
-        let index = evicting.index.lock();
+        let index = evicting.base.index.lock();
         let payers = evicting.tenants_over_their_share(&index, level);
         let is_bounded = level.limit.limits_disk_blocks_or_inodes() || by == EvictionRequester::Command;
         let most = if is_bounded { level.usage_above_target(&index) } else { u64::MAX };
@@ -153,7 +153,7 @@ impl<'a> VictimChooser<'a> {
         // An evictor that finds no victim waits only for the keys being deleted now, since new ones may never stop coming.
         let mut awaited = None;
         loop {
-            let mut index = evicting.index.lock();
+            let mut index = evicting.base.index.lock();
             let lacking = self.by.amount_still_to_free(&index, self.level);
             if lacking == 0 || self.most == 0 {
                 return Err(EvictionOutcome::Enough);
@@ -324,12 +324,12 @@ impl Evictor {
         let is_surplus = |index: &Index, id| {
             index.tenant_of(id).is_ok_and(|it| it.reserve_bytes > 0 && it.home.number != put.tenant)
         };
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let leaving = index.keys_being_evicted(None).filter(|id| is_surplus(&index, *id));
         let mut freed_bytes: u64 = leaving.map(|id| index.counted_bytes(id)).sum();
         drop(index);
         while freed_bytes < bytes && chosen.len() < MAX_VICTIMS_CHOSEN_AT_ONCE {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             let except = VictimSearchExclusions {
                 protect: put.replaces,
                 chosen: &chosen,
@@ -361,7 +361,7 @@ impl Evictor {
         id: NodeId,
         place: PutQueuePosition,
     ) -> Option<ClaimedVictim<'_>> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let is_free = index.linked(id).is_ok()
             && !index.is_being_evicted(id)
             && !index.is_protected_by_reserve(id.slot());
@@ -375,7 +375,7 @@ impl Evictor {
         put: PutNeedingSpace,
         adds: Usage,
     ) -> bool {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let mut payers = self.tenants_over_their_share(&index, level);
         let by = EvictionRequester::writer(put.tenant, put.replaces);
         let lacking = level.usage_above_target(&index);

@@ -39,7 +39,7 @@ impl Evictor {
             self.evict_for_limit(limit, 0, &mut unfinished, turn.restart());
         }
         self.evict_for_disk(&mut unfinished, turn);
-        self.disk.spare_blocks().refill();
+        self.base.disk.spare_blocks().refill();
         let is_work_left = has_skipped_tenants || !unfinished.evictions.is_empty();
         *self.unfinished.lock() = unfinished;
         is_work_left
@@ -60,7 +60,7 @@ impl Evictor {
     }
 
     fn limits_of_tenants(&self) -> Vec<CapacityLimit> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         index.drop_removed_tenants();
         let with_quota = index.tenants.iter().filter(|t| t.live && t.quota_bytes.is_some());
         let mut limits: Vec<_> = with_quota.map(|t| CapacityLimit::TenantQuota(t.home.number)).collect();
@@ -72,8 +72,9 @@ impl Evictor {
     }
 
     fn evict_for_disk(&self, unfinished: &mut UnfinishedEvictions, turn: TimeSlice) {
-        let stored = CapacityLimit::DiskBytes.used_by_published_records(&self.index.lock());
-        let Ok(space) = self.quotas.sample_disk(stored - percent(stored, self.settings.quota.high_percent))
+        let stored = CapacityLimit::DiskBytes.used_by_published_records(&self.base.index.lock());
+        let Ok(space) =
+            self.quotas.sample_disk(stored - percent(stored, self.base.settings.quota.high_percent))
         else {
             unfinished.evictions.retain(|limit, _| !limit.limits_disk_blocks_or_inodes());
             return;
@@ -81,13 +82,13 @@ impl Evictor {
         // Measure the values being written again. The last sample may include values that have since been published,
         // and those need no room to grow.
         let written =
-            if self.writes.staged_bytes() > 0 { self.meter.uncounted_bytes_being_written() } else { 0 };
+            if self.base.writes.staged_bytes() > 0 { self.meter.uncounted_bytes_being_written() } else { 0 };
         let ahead = free_bytes_to_keep_for_growth(&space, written);
         let mut evicted = self.evict_for_limit(CapacityLimit::DiskBytes, ahead, unfinished, turn.restart());
         evicted += self.evict_for_limit(CapacityLimit::Inodes, 0, unfinished, turn.restart());
         if evicted > 0 {
             // The next round would otherwise evict for the same shortage again.
-            self.disk.sleep_while_xfs_frees_blocks();
+            self.base.disk.sleep_while_xfs_frees_blocks();
         }
     }
 
@@ -101,9 +102,10 @@ impl Evictor {
         turn: TimeSlice,
     ) -> u64 {
         let left = unfinished.evictions.remove(&limit);
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let size = self.quotas.eviction_goal_of(&index, limit).size.saturating_sub(ahead);
-        let mut level = EvictionGoal { limit, size, target: percent(size, self.settings.quota.low_percent) };
+        let mut level =
+            EvictionGoal { limit, size, target: percent(size, self.base.settings.quota.low_percent) };
         if limit.used_by_published_records(&index) <= self.quotas.background_eviction_threshold(&index, level)
         {
             let Some(left) = left else { return 0 };

@@ -32,13 +32,13 @@ fn write(counters: &Counters, saved: &BTreeMap<String, u64>) {
 impl HitCounter {
     pub(crate) fn save_counts(&self) -> CarriedCounts {
         self.count_all_pending_misses();
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let live = index.tenants.iter().filter(|tenant| tenant.live);
         let live: Vec<_> =
             live.map(|it| (it.home.clone(), index.traffic.traffic_of_tenant(it.home.number))).collect();
         drop(index);
         let names = live.iter().map(|(home, _)| (home.number, home.tenant.to_string())).collect();
-        let counters = &self.counters;
+        let counters = &self.base.counters;
         CarriedCounts {
             since_ms: counters.since_ms.load(Ordering::Relaxed),
             store: read(&counters),
@@ -46,26 +46,26 @@ impl HitCounter {
                 .iter()
                 .map(|(home, traffic)| (home.tenant.to_string(), (read(&home.counters), *traffic)))
                 .collect(),
-            sizing: Some(self.sizing.0.lock().save(names, self.quotas.quota_bytes())),
+            sizing: Some(self.base.sizing.0.lock().save(names, self.quotas.quota_bytes())),
         }
     }
 
     /// Call it before the daemon serves a request.
     pub(crate) fn continue_counts(&self, saved: &CarriedCounts) {
-        let counters = &self.counters;
+        let counters = &self.base.counters;
         counters.since_ms.store(saved.since_ms, Ordering::Relaxed);
         write(&counters, &saved.store);
         let homes: Vec<_> =
-            self.index.lock().tenants.iter().filter(|it| it.live).map(|it| it.home.clone()).collect();
+            self.base.index.lock().tenants.iter().filter(|it| it.live).map(|it| it.home.clone()).collect();
         for home in &homes {
             if let Some((counts, traffic)) = saved.tenants.get(home.tenant.as_str()) {
                 write(&home.counters, counts);
-                self.index.lock().traffic.restore(home.number, *traffic);
+                self.base.index.lock().traffic.restore(home.number, *traffic);
             }
         }
         if let Some(sizing) = &saved.sizing {
             let numbers = homes.iter().map(|home| (home.tenant.as_str(), home.number)).collect();
-            self.sizing.0.lock().restore(sizing, &numbers, self.quotas.quota_bytes());
+            self.base.sizing.0.lock().restore(sizing, &numbers, self.quotas.quota_bytes());
         }
     }
 }

@@ -49,14 +49,14 @@ pub(crate) enum NameCreationKind {
 impl HitCounter {
     /// Adds one to a counter of the store, and to the same counter of a tenant.
     fn increment(&self, tenant: &Counters, counter: impl Fn(&Counters) -> &AtomicU64) {
-        for counters in [&*self.counters, tenant] {
+        for counters in [&*self.base.counters, tenant] {
             counter(counters).fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Counts a hit, and adds `size_bytes` to the tenant's bytes read.
     fn count_hit(&self, id: NodeId, size_bytes: u64) {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         if let Ok(tenant) = index.tenant_of(id)
             && let Ok(key) = index.key_of(id.slot())
         {
@@ -85,7 +85,7 @@ impl HitCounter {
     /// Adds `size_bytes` to the tenant's bytes read, unless the value has been unlinked. Call it after
     /// [`HitCounter::record_use_and_count_hit`], which counts the hit but no bytes.
     pub(crate) fn count_read_bytes(&self, id: NodeId, size_bytes: u64) {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         if let Ok(tenant) = index.linked(id).map(|node| node.tenant) {
             index.traffic.count_read(tenant, id.slot(), size_bytes);
         }
@@ -116,7 +116,7 @@ impl HitCounter {
     /// final names, caching is allowed only from its second look-up of the name.
     pub(crate) fn note_miss_and_decide_negative_cache(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
         let tenant = {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             let is_counted = index.missed.contains(&index.hash_parent_and_name(dir.slot(), name));
             let Some(tenant) = index.tenant_of(dir).ok().filter(|_| !is_counted) else { return true };
             let tenant_epoch = Arc::clone(&tenant.home);
@@ -134,7 +134,7 @@ impl HitCounter {
 
     /// Counts a miss of a batched look-up, unless a batched look-up has recently missed the same name.
     pub(crate) fn count_batched_miss(&self, dir: NodeId, name: &[u8]) {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let Ok(tenant_epoch) = index.tenant_of(dir).map(|tenant| Arc::clone(&tenant.home)) else { return };
         let hash = index.hash_parent_and_name(dir.slot(), name);
         if index.missed.put(hash, ()).is_none() {
@@ -193,7 +193,7 @@ impl HitCounter {
 
     /// Counts a use of a linked value, but no hit. Returns whether the node is a linked value.
     pub(crate) fn record_use_without_hit(&self, id: NodeId, opener: Option<Opener>) -> bool {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let is_value = index.linked(id).is_ok_and(|n| n.dir.is_none());
         if is_value {
             index.opened(id, opener, None);

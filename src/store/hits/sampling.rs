@@ -23,13 +23,13 @@ impl HitCounter {
         let Ok(key) = index.key_of_entry(dir, name) else { return };
         drop(index);
         let digest = Digest::of(tenant, key.as_bytes(), RecordKind::File);
-        self.sizing.0.lock().record_miss(digest.low());
+        self.base.sizing.0.lock().record_miss(digest.low());
     }
 
     /// Tells the hit-ratio estimator that a value was opened for reading.
     pub(in crate::store) fn sample_hit(&self, index: IndexLockGuard<'_>, id: NodeId, digest: Digest) {
         if let Some(access) = self.key_use_for_estimator(index, id, digest) {
-            self.sizing.0.lock().record_hit(access);
+            self.base.sizing.0.lock().record_hit(access);
         }
     }
 
@@ -42,7 +42,7 @@ impl HitCounter {
         replaces: bool,
     ) {
         if let Some(access) = self.key_use_for_estimator(index, id, digest) {
-            self.sizing.0.lock().record_written_value(access, replaces);
+            self.base.sizing.0.lock().record_written_value(access, replaces);
         }
     }
 
@@ -56,7 +56,7 @@ impl HitCounter {
         replaces: bool,
     ) {
         if let Some(access) = self.key_use_for_estimator(index, id, to) {
-            self.sizing.0.lock().record_rename(from.low(), access, replaces);
+            self.base.sizing.0.lock().record_rename(from.low(), access, replaces);
         }
     }
 
@@ -64,7 +64,7 @@ impl HitCounter {
         let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
         let tenant = index.tenant_of(id).ok()?;
         // Simulate a capacity halfway between the low and high watermarks, since that is a full store's average usage.
-        let quota = &self.settings.quota;
+        let quota = &self.base.settings.quota;
         let store_bytes =
             self.quotas.quota_bytes() / 200 * (u64::from(quota.low_percent) + u64::from(quota.high_percent));
         Some(KeyUse {
@@ -73,15 +73,15 @@ impl HitCounter {
             // At least 1, since the estimator takes a tenant with 0 bytes to have no keys.
             bytes: (node.blocks * 512).max(1),
             limits: SimulatedByteLimits { store_bytes, tenant_bytes: tenant.quota_bytes },
-            is_evictable: self.settings.evicts && !tenant.never_evicts(),
+            is_evictable: self.base.settings.evicts && !tenant.never_evicts(),
         })
     }
 
     /// The hit ratios that other quotas would give: for the store and its tenants, or for the tenant `only` alone.
     pub(crate) fn hit_ratio_estimates(&self, audience: &Audience) -> HitRatioByQuotaReport {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let store_quota = self.quotas.quota_bytes();
-        let estimator = self.sizing.0.lock();
+        let estimator = self.base.sizing.0.lock();
         let mut report =
             HitRatioByQuotaReport { whole: estimator.estimates(None, store_quota), tenants: BTreeMap::new() };
         if !audience.is_store() {

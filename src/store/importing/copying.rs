@@ -16,12 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use super::Importer;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Span, StorageKey};
 use crate::key::{Key, RecordKind, Tenant};
 use crate::os::{self, Attr, SetTime, Timespec};
+use crate::store::Store;
 use crate::store::disk::owner::Owner;
 use crate::store::index::expiry::time_between;
 use crate::store::index::load_row::add_directory_without_record;
@@ -154,32 +154,29 @@ impl ImportSummary {
 /// A progress callback. It gets the name of the phase, the count so far, and the total if known.
 pub type ImportProgress<'a> = &'a mut dyn FnMut(&str, u64, Option<u64>);
 
-impl Importer {
-    /// Copies the valid records of the Mooncake directory `tree` into the store, durably. See `legacy::import::import`.
-    pub(crate) fn import(
-        &self,
-        tree: &Tree,
-        options: ImportOptions,
-        progress: ImportProgress<'_>,
-    ) -> Result<ImportSummary> {
-        let import = ImportJob { importer: self, tree, options, summary: Mutex::default() };
-        let rows = import.list_records_oldest_first(progress)?;
-        import.check_capacity(&rows)?;
-        let copied = import.create_missing_tenants(&rows).and_then(|()| import.copy_all(&rows, progress));
-        let done = copied.and_then(|()| import.report_changes_since_listing(&rows, progress));
-        if let Err(e) = done {
-            // The index may now hold parent directories that were added for keys that were never copied. Those directories
-            // do not exist on disk, so make the next start rebuild the index by scanning.
-            self.run_state.invalidate_checkpoint();
-            let copied = import.summary.lock().imported;
-            return Err(
-                e.context(format!("the import stopped after {copied} values (run it again to continue)"))
-            );
-        }
-        step!("import.sync");
-        self.horizon.sync_filesystem_and_save_time()?;
-        Ok(import.into_summary())
+/// Copies the valid records of the Mooncake directory `tree` into the store, durably. It refuses values that do not
+/// fit without eviction. Those that were copied before an error stay.
+pub(in crate::store) fn import(
+    store: &Store,
+    tree: &Tree,
+    options: ImportOptions,
+    progress: ImportProgress<'_>,
+) -> Result<ImportSummary> {
+    let import = ImportJob { store, tree, options, summary: Mutex::default() };
+    let rows = import.list_records_oldest_first(progress)?;
+    import.check_capacity(&rows)?;
+    let copied = import.create_missing_tenants(&rows).and_then(|()| import.copy_all(&rows, progress));
+    let done = copied.and_then(|()| import.report_changes_since_listing(&rows, progress));
+    if let Err(e) = done {
+        // The index may now hold parent directories that were added for keys that were never copied. Those directories
+        // do not exist on disk, so make the next start rebuild the index by scanning.
+        store.run_state.invalidate_checkpoint();
+        let copied = import.summary.lock().imported;
+        return Err(e.context(format!("the import stopped after {copied} values (run it again to continue)")));
     }
+    step!("import.sync");
+    store.horizon.sync_filesystem_and_save_time()?;
+    Ok(import.into_summary())
 }
 
 /// A record to import. It is kept small, because all rows are in memory before the first copy.
@@ -197,7 +194,7 @@ impl RecordToImport {
 }
 
 struct ImportJob<'a> {
-    importer: &'a Importer,
+    store: &'a Store,
     tree: &'a Tree,
     options: ImportOptions,
     summary: Mutex<ImportSummary>,
@@ -240,7 +237,7 @@ impl ImportJob<'_> {
             match entry {
                 TreeEntry::Record(LegacyFile { storage_key, layout, tenant, key, value, attr }) => {
                     let row = RecordToImport { storage_key, layout, bytes: value.bytes, mtime: attr.mtime };
-                    let longest = self.importer.disk.max_key_bytes(&tenant);
+                    let longest = self.store.disk.max_key_bytes(&tenant);
                     if key.as_bytes().len() > longest {
                         return self.report_issue(&row, ImportIssue::KeyTooLong { longest });
                     }
@@ -265,8 +262,8 @@ impl ImportJob<'_> {
 
     /// Returns the node of the store's value for `key`. A directory at that path does not count.
     fn existing_value(&self, tenant: &Tenant, key: &Key) -> Result<Option<NodeId>> {
-        match self.importer.records.find_key(tenant, key) {
-            Ok(found) => Ok(found.filter(|id| !self.importer.records.is_directory(*id))),
+        match self.store.records.find_key(tenant, key) {
+            Ok(found) => Ok(found.filter(|id| !self.store.records.is_directory(*id))),
             Err(e) if e.kind() == Kind::UnknownTenant => Ok(None),
             Err(e) => Err(e),
         }
@@ -274,7 +271,7 @@ impl ImportJob<'_> {
 
     /// Returns the tenant's time to live in seconds if `row` is older than that, and so would expire at once.
     fn ttl_if_already_expired(&self, tenant: &Tenant, row: &RecordToImport) -> Option<u64> {
-        let ttl_seconds = self.importer.tree.tenant_limits(tenant).ok()?.ttl_seconds;
+        let ttl_seconds = self.store.tree.tenant_limits(tenant).ok()?.ttl_seconds;
         ttl_seconds.filter(|seconds| time_between(row.mtime, Timespec::now()).as_secs() >= *seconds)
     }
 
@@ -293,10 +290,10 @@ impl ImportJob<'_> {
                 }
             }
         }
-        self.importer.quotas.check_below_watermarks(None, all).map_err(add_no_space_advice)?;
+        self.store.quotas.check_below_watermarks(None, all).map_err(add_no_space_advice)?;
         for (tenant, usage) in tenants {
-            if let Ok(tenant_epoch) = self.importer.records.tenant_epoch(&tenant) {
-                self.importer
+            if let Ok(tenant_epoch) = self.store.records.tenant_epoch(&tenant) {
+                self.store
                     .quotas
                     .check_below_watermarks(Some(&tenant_epoch), usage)
                     .map_err(add_no_space_advice)?;
@@ -308,13 +305,13 @@ impl ImportJob<'_> {
     /// Creates the missing tenants, with the owner and mode of the Mooncake directory.
     fn create_missing_tenants(&self, rows: &[RecordToImport]) -> Result<()> {
         let attr = self.tree.fsdir().attr()?;
-        let Owner { mode, uid, gid } = owner_of_copy(&self.importer.disk, &attr);
+        let Owner { mode, uid, gid } = owner_of_copy(&self.store.disk, &attr);
         let mut seen = BTreeSet::new();
         for row in rows {
             let (tenant, _) = self.tenant_and_key_of(row)?;
-            if seen.insert(tenant.clone()) && self.importer.records.tenant_epoch(&tenant).is_err() {
+            if seen.insert(tenant.clone()) && self.store.records.tenant_epoch(&tenant).is_err() {
                 step!("import.tenant");
-                let made = self.importer.tenants.make_tenant(tenant.as_str().as_bytes(), mode, uid, gid);
+                let made = self.store.tenants.make_tenant(tenant.as_str().as_bytes(), mode, uid, gid);
                 made.map_err(|e| e.context(format!("cannot create the tenant {tenant}")))?;
             }
         }
@@ -324,7 +321,7 @@ impl ImportJob<'_> {
     fn parallel_walk_settings(&self) -> ParallelWalkSettings<'_> {
         ParallelWalkSettings::without_pausing_for_clients(
             limits::IMPORT_THREADS,
-            self.importer.removing.stop_flag(),
+            self.store.removing.stop_flag(),
         )
         .at_full_speed()
         .with_max_threads(limits::IMPORT_THREADS)
@@ -358,12 +355,12 @@ impl ImportJob<'_> {
     }
 
     fn add_parent_directories(&self, tenant: &Tenant, key: &Key) -> Result<()> {
-        let tenant_epoch = self.importer.records.tenant_epoch(tenant)?;
-        if !add_parent_directories_to_index(&mut self.importer.index.lock(), tenant_epoch.number, key)? {
+        let tenant_epoch = self.store.records.tenant_epoch(tenant)?;
+        if !add_parent_directories_to_index(&mut self.store.index.lock(), tenant_epoch.number, key)? {
             // An imported key needs a directory at a path where the store already has a value. The index keeps the
             // value there, whereas a scan would give the path to the directory. So make the next start scan instead of
             // loading a checkpoint.
-            self.importer.run_state.invalidate_checkpoint();
+            self.store.run_state.invalidate_checkpoint();
         }
         Ok(())
     }
@@ -391,16 +388,13 @@ impl ImportJob<'_> {
         if let Some(seconds) = self.ttl_if_already_expired(&tenant, row) {
             return self.report_issue(row, ImportIssue::Expired { seconds });
         }
-        let tenant_epoch = self.importer.records.tenant_epoch(&tenant)?;
+        let tenant_epoch = self.store.records.tenant_epoch(&tenant)?;
         let more =
             Usage { bytes: estimate_allocated_bytes(found.value.bytes), keys: u64::from(existing.is_none()) };
-        self.importer
-            .quotas
-            .check_below_watermarks(Some(&tenant_epoch), more)
-            .map_err(add_no_space_advice)?;
-        let (parent, name) = self.importer.tree.parent_and_name_of_key(&tenant, &key)?;
-        let owner = owner_of_copy(&self.importer.disk, &found.attr);
-        let mut staged = self.importer.writer.stage(parent, &name, RecordKind::File, owner)?;
+        self.store.quotas.check_below_watermarks(Some(&tenant_epoch), more).map_err(add_no_space_advice)?;
+        let (parent, name) = self.store.tree.parent_and_name_of_key(&tenant, &key)?;
+        let owner = owner_of_copy(&self.store.disk, &found.attr);
+        let mut staged = self.store.writer.stage(parent, &name, RecordKind::File, owner)?;
         staged.pinned = existing.as_ref().is_some_and(|there| there.pinned);
         step!("import.copy");
         let whole = copy_span(&file, found.value, staged.file(), staged.passing().map(|p| &**p))?;
@@ -408,7 +402,7 @@ impl ImportJob<'_> {
             return self.report_issue(row, ImportIssue::Changed);
         }
         os::set_times(&**staged.file(), SetTime::At(found.attr.atime), SetTime::At(found.attr.mtime))?;
-        self.importer.writer.publish(&mut staged, false)?;
+        self.store.writer.publish(&mut staged, false)?;
         step!("import.copied");
         let mut summary = self.summary.lock();
         summary.imported += 1;
@@ -420,11 +414,11 @@ impl ImportJob<'_> {
     /// Opens a value of the store without counting that as a use for eviction. Returns `None` if its record is missing
     /// or invalid.
     fn open_existing(&self, id: NodeId) -> Result<Option<ExistingStoreValue>> {
-        self.importer.reader.verify_checksum_before_use(id)?;
-        let Some(locked) = self.importer.records.lock_key(id)? else { return Ok(None) };
+        self.store.reader.verify_checksum_before_use(id)?;
+        let Some(locked) = self.store.records.lock_key(id)? else { return Ok(None) };
         let place = &locked.place;
-        let opened = self.importer.records.open_record_or_drop_key(&locked)?;
-        let pinned = self.importer.records.is_pinned(id);
+        let opened = self.store.records.open_record_or_drop_key(&locked)?;
+        let pinned = self.store.records.is_pinned(id);
         Ok(opened.map(|(file, _)| ExistingStoreValue { file, kind: place.kind, pinned }))
     }
 

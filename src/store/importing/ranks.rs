@@ -3,9 +3,9 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use super::Importer;
-use super::copying::{ImportOptions, ImportProgress, ImportSummary};
+use super::copying::{ImportOptions, ImportProgress, ImportSummary, import};
 use crate::error::Result;
+use crate::store::Store;
 use crate::store::mooncake::tree::Tree;
 
 /// The Mooncake directories of one import: the one that the user gave, and those of SGLang's GPU workers (ranks) in it.
@@ -29,14 +29,14 @@ impl ImportSourceDirs {
     /// Imports one directory after the other.
     pub(crate) fn import(
         &self,
-        importer: &Importer,
+        store: &Store,
         options: ImportOptions,
         progress: ImportProgress<'_>,
     ) -> Result<ImportSummary> {
-        let mut all = importer.import(&self.top, options, progress)?;
+        let mut all = import(store, &self.top, options, progress)?;
         for (way, rank) in &self.ranks {
             let summary =
-                importer.import(rank, options, progress).map_err(|e| e.context(rank.path().display()))?;
+                import(store, rank, options, progress).map_err(|e| e.context(rank.path().display()))?;
             all.imported += summary.imported;
             all.imported_bytes += summary.imported_bytes;
             all.replaced += summary.replaced;

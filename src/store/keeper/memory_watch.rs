@@ -23,17 +23,17 @@ pub(super) struct MemoryWatch {
 impl MemoryWatch {
     /// Measures the daemon's memory and warns if needed. It reads no file unless the number of keys has grown.
     pub(super) fn measure_and_warn_if_due(&mut self, keeper: &BackgroundKeeper) {
-        let usage = keeper.index.lock().charged();
+        let usage = keeper.base.index.lock().charged();
         if usage.keys < self.due_at_keys.max(MIN_KEYS_TO_MEASURE_MEMORY) {
             return;
         }
         self.due_at_keys = usage.keys + usage.keys / REMEASURE_AFTER_ONE_IN_N_NEW_KEYS;
         let by_quota = keeper.quotas.quota_bytes() / (usage.bytes / usage.keys).max(1);
-        let keys_when_full = by_quota.min(keeper.settings.quota.max_keys.unwrap_or(u64::MAX));
+        let keys_when_full = by_quota.min(keeper.base.settings.quota.max_keys.unwrap_or(u64::MAX));
         let (Some(used_bytes), Some(limit)) = (memory::anonymous_bytes(), memory::limit()) else { return };
         if let Some(message) = memory_limit_warning(usage.keys, keys_when_full, used_bytes, &limit) {
             log::warn!("{message}");
-            keeper.errors.note_error(message);
+            keeper.base.errors.note_error(message);
         }
     }
 }

@@ -1,26 +1,19 @@
 //! `BackgroundKeeper` runs the store's periodic work on a thread of its own: eviction, expiry and other components' tasks.
-//!
-//! It may call `Recovery`, `TenantEditor`, `InheritedOpenFileTracker`, and the lower-level components among its fields.
 
 mod memory_watch;
 mod rounds;
 
 use std::sync::Arc;
 
-use crate::config::StoreSettings;
 use crate::store::base::Base;
-use crate::store::disk::Disk;
 use crate::store::eviction::Evictor;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::recovery::Recovery;
 use crate::store::removal::Removing;
-use crate::store::report::errors::BackgroundErrorLog;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tenants::TenantEditor;
 
@@ -40,17 +33,13 @@ pub(crate) struct BackgroundKeeper {
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    index: Arc<CheckedIndexLock>,
-    writes: Arc<OpenWriteTable>,
-    errors: Arc<BackgroundErrorLog>,
-    settings: Arc<StoreSettings>,
+    base: Arc<Base>,
 }
 
 impl BackgroundKeeper {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
@@ -75,11 +64,7 @@ impl BackgroundKeeper {
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            index: Arc::clone(&base.index),
-            writes: Arc::clone(&base.writes),
-            errors: Arc::clone(&base.errors),
-            settings: Arc::clone(&base.settings),
+            base: Arc::clone(base),
         }
     }
 }

@@ -34,7 +34,7 @@ impl BackgroundKeeper {
                     rounds
                 };
                 stall!("keeper.round");
-                if keeper.disk.health().is_failed() {
+                if keeper.base.disk.health().is_failed() {
                     pause = limits::IDLE_POLL;
                     continue;
                 }
@@ -55,14 +55,17 @@ impl BackgroundKeeper {
                 is_work_left |= keeper.records.account_open_deleted_records_in_slice(TimeSlice::begin());
                 is_work_left |= keeper.evicting.run_background_eviction_round(TimeSlice::begin());
                 keeper.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::begin());
-                keeper.disk.open_shard_dir_cache().close_all_if_expired(Instant::now());
-                keeper.disk.delete_idle_precreated_files(false);
+                keeper.base.disk.open_shard_dir_cache().close_all_if_expired(Instant::now());
+                keeper.base.disk.delete_idle_precreated_files(false);
                 keeper.recovery.save_eviction_order_if_due();
                 keeper.survivors.poll_open_files_when_due();
                 keeper.survivors.save_puts_when_due();
                 keeper.verify_idle_tenants_when_due();
-                let poll =
-                    if keeper.writes.has_recent_writes() { limits::STAGED_POLL } else { limits::IDLE_POLL };
+                let poll = if keeper.base.writes.has_recent_writes() {
+                    limits::STAGED_POLL
+                } else {
+                    limits::IDLE_POLL
+                };
                 pause = if is_work_left { Duration::ZERO } else { next_round.min(poll) };
             }
         };
@@ -72,7 +75,7 @@ impl BackgroundKeeper {
     /// Deletes the files created in advance and wakes the background thread, for a test that waits until the mount is idle.
     #[cfg(feature = "failpoints")]
     pub(crate) fn drop_precreated_files_and_wake(&self) {
-        self.disk.delete_idle_precreated_files(true);
+        self.base.disk.delete_idle_precreated_files(true);
         self.quotas.wake_background_eviction();
     }
 

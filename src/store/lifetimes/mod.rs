@@ -1,7 +1,5 @@
 //! `KeyLifetimes` knows when a key expires, and until when it is retained (protected from eviction). It owns the state of
 //! both, but deletes nothing.
-//!
-//! It may call `SpaceMeter`, `Quotas` and `Records`.
 
 mod retain;
 pub(crate) mod retention;
@@ -10,16 +8,12 @@ pub mod ttl;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::config::StoreSettings;
 use crate::error::Result;
 use crate::os::{self, XattrMode};
 use crate::store::base::Base;
-use crate::store::disk::Disk;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
-use crate::store::report::events::StoreEventChannels;
 
 /// Keeps each key's time to live, and the deadline until which the key is protected from eviction (its retention).
 pub(crate) struct KeyLifetimes {
@@ -29,17 +23,14 @@ pub(crate) struct KeyLifetimes {
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    index: Arc<CheckedIndexLock>,
-    events: Arc<StoreEventChannels>,
-    settings: Arc<StoreSettings>,
+    base: Arc<Base>,
 }
 
-tables!(KeyLifetimes { ttls } except { meter, quotas, records, disk, index, settings });
+tables!(KeyLifetimes { ttls } except { meter, quotas, records, base });
 
 impl KeyLifetimes {
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
@@ -52,10 +43,7 @@ impl KeyLifetimes {
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            index: Arc::clone(&base.index),
-            events: Arc::clone(&base.events),
-            settings: Arc::clone(&base.settings),
+            base: Arc::clone(base),
         })
     }
 
@@ -63,8 +51,8 @@ impl KeyLifetimes {
     fn set_data_dir_flag_once(&self, name: &str, is_set: &AtomicBool) -> Result<()> {
         if !is_set.load(Ordering::Relaxed) {
             crate::at_once::require_blocking_allowed("a sync")?;
-            os::xattr_set(self.disk.data_dir(), name, b"1", XattrMode::Set)?;
-            self.disk.data_dir().sync()?;
+            os::xattr_set(self.base.disk.data_dir(), name, b"1", XattrMode::Set)?;
+            self.base.disk.data_dir().sync()?;
             is_set.store(true, Ordering::Relaxed);
         }
         Ok(())

@@ -33,7 +33,7 @@ impl KeyLifetimes {
             return Err(Error::no_key());
         }
         // Update the index before the record, so that the tenant's limit is checked and used up under one lock.
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let old = index.pinned_until(id);
         let tenant = index.linked(id)?.tenant;
         if old >= Some(until) || index.is_pinned_for_ever(id) {
@@ -48,7 +48,7 @@ impl KeyLifetimes {
         }
         index.set_pinned_until(id, Some(until))?;
         drop(index);
-        let undo = |e| self.index.lock().set_pinned_until(id, old).and(Err(e));
+        let undo = |e| self.base.index.lock().set_pinned_until(id, old).and(Err(e));
         self.write_retention_end(file, Some(until)).or_else(undo)?;
         // The xattr may take a new block, which shows only after writing it. A tenant that never evicts needs quota for it.
         let grown = os::stat(file)?.allocated_bytes().saturating_sub(attr.allocated_bytes());
@@ -67,13 +67,13 @@ impl KeyLifetimes {
         seconds: u64,
     ) -> Result<bool> {
         let until = retention_end_after(seconds);
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let Some(old) = index.pinned_until(id) else { return Ok(false) };
         if old < until {
             index.set_retention_deadline(id, until);
             drop(index);
             self.write_retention_end(file, Some(until))
-                .inspect_err(|_| self.index.lock().set_retention_deadline(id, old))?;
+                .inspect_err(|_| self.base.index.lock().set_retention_deadline(id, old))?;
         }
         Ok(true)
     }
@@ -91,22 +91,22 @@ impl KeyLifetimes {
     /// Remembers that `who` may read a value that is pinned until a deadline. Pass `None` when its permissions change.
     pub(crate) fn cache_read_permission(&self, id: NodeId, who: Option<&Arc<Credentials>>) {
         if self.has_had_retentions() {
-            self.index.lock().cache_read_permission(id, who);
+            self.base.index.lock().cache_read_permission(id, who);
         }
     }
 
     /// Returns whether the index alone shows that a value is there, and that `who` may read it.
     pub(crate) fn is_known_to_be_readable_by(&self, id: NodeId, who: &Credentials) -> bool {
-        if !self.has_had_retentions() || self.disk.health().may_have_lost_value(id.0) {
+        if !self.has_had_retentions() || self.base.disk.health().may_have_lost_value(id.0) {
             return false;
         }
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.is_known_to_be_readable_by(id, who) && !index.is_hidden_by_removal(id)
     }
 
     /// For how many more seconds a linked value is protected from eviction, if its protection has a deadline.
     pub(crate) fn retention_seconds_left(&self, id: NodeId) -> Option<u32> {
-        self.index.lock().pinned_until(id).and_then(seconds_left)
+        self.base.index.lock().pinned_until(id).and_then(seconds_left)
     }
 
     /// For how many more seconds a staged or unlinked file is to be protected from eviction, according to its attribute.

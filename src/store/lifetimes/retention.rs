@@ -94,10 +94,11 @@ impl KeyLifetimes {
     ) -> Result<()> {
         match until.map(|until| until.to_string()) {
             Some(text) => {
-                self.disk.write_attribute(file, RETENTION_END_XATTR, text.as_bytes(), XattrMode::Set)
+                self.base.disk.write_attribute(file, RETENTION_END_XATTR, text.as_bytes(), XattrMode::Set)
             }
             None if !self.has_had_retentions() => Ok(()),
             None => self
+                .base
                 .disk
                 .spare_blocks()
                 .release_and_retry_also_on_ext4(|| os::xattr_remove(file, RETENTION_END_XATTR))
@@ -154,7 +155,7 @@ impl KeyLifetimes {
         let size = smaller(CapacityLimit::Quota, CapacityLimit::DiskBytes);
         let keys = smaller(CapacityLimit::MaxKeys, CapacityLimit::Inodes);
         let most_percent = MAX_RETAINED_PERCENT_OF_STORE
-            .min(self.settings.quota.low_percent.saturating_sub(LOW_WATERMARK_MARGIN_PERCENT));
+            .min(self.base.settings.quota.low_percent.saturating_sub(LOW_WATERMARK_MARGIN_PERCENT));
         let number = own.home.number;
         let mut reserved = 0_u64;
         let mut taken = 0_u64;
@@ -188,7 +189,7 @@ impl KeyLifetimes {
         if self.read_queued_expiry_deadlines(turn) {
             return Duration::ZERO;
         }
-        let next = self.index.lock().retentions.earliest_deadline();
+        let next = self.base.index.lock().retentions.earliest_deadline();
         let Some(until) = next else { return Duration::MAX };
         let from = Timespec { sec: now_unix_seconds().into(), ..Timespec::now() };
         time_between(from, Timespec { sec: until.into(), nsec: 0 })
@@ -196,7 +197,7 @@ impl KeyLifetimes {
 
     /// Unpins one batch of keys whose protection has ended, without a call to the disk. Returns whether more may be due.
     fn end_batch_of_retentions(&self) -> bool {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let due = index.retentions.expired_slots(now_unix_seconds(), limits::EXPIRED_AT_ONCE);
         let mut ended: Vec<_> = due.map(|slot| index.id_of(slot)).collect();
         ended.retain(|id| index.set_pinned_until(*id, None).is_ok());
@@ -213,7 +214,7 @@ impl KeyLifetimes {
         file: &File,
         bytes: u64,
     ) -> Result<()> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let Some(node) = index.pinned_until(id).map(|_| index.at(id.slot())) else { return Ok(()) };
         let tenant = node.tenant;
         let more = Usage { bytes: bytes.saturating_sub(node.blocks * 512), keys: 0 };
@@ -226,7 +227,7 @@ impl KeyLifetimes {
     /// Ends a linked key's protection from eviction before its deadline, in the record and in the index.
     pub(in crate::store) fn end_retention(&self, id: NodeId, file: &File) -> Result<()> {
         self.write_retention_end(file, None)?;
-        self.index.lock().set_pinned_until(id, None)
+        self.base.index.lock().set_pinned_until(id, None)
     }
 }
 

@@ -163,7 +163,7 @@ impl KeyLifetimes {
         let has_paused =
             life.changed == attr.mtime && time_between(attr.mtime, Timespec::now()) > LONGEST_IGNORED_PAUSE;
         let tenant_has_ttl =
-            || self.index.lock().tenants.get(tenant as usize).is_some_and(|it| it.ttl_seconds.is_some());
+            || self.base.index.lock().tenants.get(tenant as usize).is_some_and(|it| it.ttl_seconds.is_some());
         if !has_paused || life.own_seconds.is_none() && !tenant_has_ttl() {
             return Ok(Some(life));
         }
@@ -180,7 +180,7 @@ impl KeyLifetimes {
         attr: &Attr,
     ) -> Result<bool> {
         let Some(life) = self.read_expiry_data(file, attr)? else { return Ok(false) };
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let is_next = index.note_life(id, life);
         let expired = index.has_expired(id, Timespec::now());
         drop(index);
@@ -198,13 +198,13 @@ impl KeyLifetimes {
         }
         let before = self.expiry_deadline(id);
         self.refresh_deadline_and_check_expired(id, file, &os::stat(file)?)?;
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let nearer = index.deadline(id).is_some_and(|now| before.is_none_or(|before| now < before));
         let known = index.linked(id).ok().filter(|node| nearer && node.is_referred_to());
         let place = known.map(|node| (index.parent_of(node), node.name.clone()));
         drop(index);
         if let Some((parent, name)) = place {
-            self.events.send(Event::Ages { parent, name, node: id });
+            self.base.events.send(Event::Ages { parent, name, node: id });
         }
         Ok(())
     }
@@ -214,7 +214,7 @@ impl KeyLifetimes {
         if !self.ttls.is_any_ttl_in_use() {
             return None;
         }
-        self.index.lock().deadline(id)
+        self.base.index.lock().deadline(id)
     }
 
     /// The time until a value expires; `None` if it never does.
@@ -224,7 +224,7 @@ impl KeyLifetimes {
 
     /// Returns whether a value has expired. It stays in the index, as a miss, until the background thread deletes it.
     pub(crate) fn has_expired(&self, id: NodeId) -> bool {
-        self.ttls.is_any_ttl_in_use() && self.index.lock().has_expired(id, Timespec::now())
+        self.ttls.is_any_ttl_in_use() && self.base.index.lock().has_expired(id, Timespec::now())
     }
 
     /// Marks the expired entries of a listing.
@@ -239,7 +239,7 @@ impl KeyLifetimes {
                 self.read_deadline(entry.node);
             }
         }
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let now = Timespec::now();
         for entry in entries {
             entry.expired = index.has_expired(entry.node, now);
@@ -307,7 +307,7 @@ impl KeyLifetimes {
             return false;
         }
         let all = self.ttls.own.load(Ordering::Relaxed);
-        let (ids, mut next) = self.index.lock().scan_batch_for_values_with_ttl(
+        let (ids, mut next) = self.base.index.lock().scan_batch_for_values_with_ttl(
             round.at,
             all,
             limits::AGED_SLOTS_AT_ONCE,

@@ -196,7 +196,7 @@ impl SpaceMeter {
         space: Option<FsSpace>,
     ) -> OpenFileSpaceSnapshot {
         self.records.uncount_closed_deleted_records();
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let quota_bytes = self.quotas.quota_bytes();
         let unlinked = &index.open_bytes.unlinked;
         let holding = |number: &u32| {
@@ -220,7 +220,7 @@ impl SpaceMeter {
             unlinked_bytes: index.unlinked_bytes,
             quota_bytes,
             space,
-            watermark_bytes: stored - percent(stored, self.settings.quota.high_percent),
+            watermark_bytes: stored - percent(stored, self.base.settings.quota.high_percent),
             evictable_bytes: stored.saturating_sub(spared),
             reserve_bytes: index.guaranteed_bytes_except(None),
             unused_reserve_bytes: live.map(|t| t.guaranteed_bytes().saturating_sub(t.charged_bytes())).sum(),
@@ -238,7 +238,7 @@ impl SpaceMeter {
         );
         *written.entry(tenant).or_default() += bytes;
         let after = |s: FsSpace| FsSpace { available_bytes: s.available_bytes.saturating_sub(bytes), ..s };
-        self.snapshot_open_file_space(&written, self.disk.measure_space_without_blocking().map(after))
+        self.snapshot_open_file_space(&written, self.base.disk.measure_space_without_blocking().map(after))
     }
 
     /// The error for a write that is refused for a shortage. The status shows it too, since no listing shows open files.
@@ -249,7 +249,7 @@ impl SpaceMeter {
         shortage: OpenFileSpaceShortage,
     ) -> Error {
         let own = holdings.tenants.get(&number).copied().unwrap_or_default();
-        let Some(tenant) = self.index.lock().tenants.get(number as usize).map(|t| t.home.tenant.clone())
+        let Some(tenant) = self.base.index.lock().tenants.get(number as usize).map(|t| t.home.tenant.clone())
         else {
             return Error::no_key();
         };
@@ -264,7 +264,7 @@ impl SpaceMeter {
             format_size(own.written_bytes),
             format_size(own.unlinked_bytes)
         );
-        self.errors.note_error_about(ErrorSubject::Keys(tenant), sentence.clone());
+        self.base.errors.note_error_about(ErrorSubject::Keys(tenant), sentence.clone());
         let is_own_quota = shortage == OpenFileSpaceShortage::AboveQuota
             && holdings.total_bytes_of_open_files() <= holdings.quota_bytes;
         let error = Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence);
@@ -277,13 +277,13 @@ impl SpaceMeter {
 
     /// Refuses a tenant's new value or edit if the stored and deleted files that it keeps open exceed its quota.
     pub(in crate::store) fn refuse_if_open_files_exceed_quota(&self, number: u32) -> Result<()> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         if !index.loans.kept_open.is_empty() && index.holds_more_than_quota(number) {
             drop(index);
             // The daemon sees no close of a lent descriptor, so it looks before it refuses.
             require_blocking_allowed("a check of lent files")?;
             self.records.poll_deleted_open_records();
-            index = self.index.lock();
+            index = self.base.index.lock();
         }
         if !index.holds_more_than_quota(number) {
             return Ok(());
@@ -294,21 +294,23 @@ impl SpaceMeter {
             "tenant {tenant} holds more than its quota in open files, including deleted ones, so a write was \
              refused; close some of them"
         );
-        self.errors.note_error_about(ErrorSubject::Keys(tenant), sentence.clone());
+        self.base.errors.note_error_about(ErrorSubject::Keys(tenant), sentence.clone());
         Err(Error::new(Kind::TenantQuota, sentence))
     }
 
     /// Refuses a tenant's new value if deleted but open files alone take so much space that the tenant's writes would fail.
     pub(in crate::store) fn refuse_if_deleted_files_fill_space(&self, number: u32) -> Result<()> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         if index.unlinked_bytes <= self.quotas.quota_bytes()
             && !index.open_bytes.unlinked.contains_key(&number)
         {
             return Ok(());
         }
         drop(index);
-        let holdings =
-            self.snapshot_open_file_space(&BytesByTenant::from([(number, 0)]), self.disk.usable_space().ok());
+        let holdings = self.snapshot_open_file_space(
+            &BytesByTenant::from([(number, 0)]),
+            self.base.disk.usable_space().ok(),
+        );
         holdings
             .first_shortage_refusing_tenant(number)
             .map_or(Ok(()), |shortage| Err(self.report_shortage_refusal(&holdings, number, shortage)))

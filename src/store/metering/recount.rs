@@ -43,13 +43,13 @@ impl Index {
 impl SpaceMeter {
     /// Updates the counted size of a published value from its file.
     pub(in crate::store) fn recount(&self, id: NodeId, file: &File) -> Result<()> {
-        let attr = os::stat(file).inspect_err(|_| self.index.lock().remeasure_later_after_error(id))?;
+        let attr = os::stat(file).inspect_err(|_| self.base.index.lock().remeasure_later_after_error(id))?;
         self.recount_from_attr(id, &attr)
     }
 
     /// [`SpaceMeter::recount`] with attributes that the caller has just read.
     pub(in crate::store) fn recount_from_attr(&self, id: NodeId, attr: &Attr) -> Result<()> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let Ok(node) = index.linked(id) else { return Ok(()) };
         let tenant = node.tenant;
         index.set_record_blocks(id, attr.blocks)?;
@@ -67,7 +67,7 @@ impl SpaceMeter {
         if freed == 0 {
             return;
         }
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let Ok(&Node { tenant, blocks, .. }) = index.linked(id) else { return };
         if index.is_never_evicted(id) {
             // The edit allocates the freed blocks again when it ends, so reserve them, or other writers could take them.
@@ -80,7 +80,7 @@ impl SpaceMeter {
 
     /// Recounts a value that is edited in place, if its file has become smaller than its counted size.
     pub(in crate::store) fn count_shrinkage(&self, edit: &WrittenFileSizeSample) {
-        let has_shrunk = edit.has_key && self.index.lock().counted_bytes(edit.node) > edit.growth.bytes;
+        let has_shrunk = edit.has_key && self.base.index.lock().counted_bytes(edit.node) > edit.growth.bytes;
         if has_shrunk && let Err(e) = self.recount(edit.node, &edit.file) {
             log::debug!("a value that has shrunk in place is counted later: {e}");
         }
@@ -90,7 +90,7 @@ impl SpaceMeter {
     pub(in crate::store) fn remeasure_due_values(&self, turn: TimeSlice) -> Duration {
         let now = Instant::now();
         loop {
-            let due = self.index.lock().recounts.take_due(now, 1);
+            let due = self.base.index.lock().recounts.take_due(now, 1);
             if due.is_empty() {
                 break;
             }
@@ -99,13 +99,13 @@ impl SpaceMeter {
                 break;
             }
         }
-        let next = self.index.lock().recounts.next_due_time();
+        let next = self.base.index.lock().recounts.next_due_time();
         next.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()))
     }
 
     /// Recounts every value with a scheduled recount, due or not. Returns whether all could be measured.
     pub(in crate::store) fn remeasure_all_scheduled_value_sizes(&self) -> bool {
-        let waiting = self.index.lock().recounts.scheduled_nodes();
+        let waiting = self.base.index.lock().recounts.scheduled_nodes();
         self.recount_each(waiting)
     }
 
@@ -122,7 +122,7 @@ impl SpaceMeter {
 
     /// Sets a node's counted size to that of its record on the disk, and returns how the two compared.
     pub(in crate::store) fn recount_record(&self, id: NodeId) -> Result<SizeRecountResult> {
-        if !self.index.lock().has_record_without_writers(id) {
+        if !self.base.index.lock().has_record_without_writers(id) {
             return Ok(SizeRecountResult::Agrees);
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(SizeRecountResult::Agrees) };
@@ -130,7 +130,7 @@ impl SpaceMeter {
         let file =
             tenant_epoch.dir.open_file(place.current_location_during_rename(tenant_epoch).path(), false)?;
         let attr = file.map(os::stat).transpose()?;
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         if !index.has_record_without_writers(id) {
             return Ok(SizeRecountResult::Agrees);
         }

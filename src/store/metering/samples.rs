@@ -72,14 +72,14 @@ pub(in crate::store) fn sum_bytes_by_tenant<'a>(
 impl SpaceMeter {
     /// Has the size of a published value sampled while it is edited through `file`, until `OpenWriteTable::remove_editor`.
     pub(in crate::store) fn start_sampling_edited_value(&self, id: NodeId, file: &Arc<File>) {
-        self.writes.add_editor(id, file);
+        self.base.writes.add_editor(id, file);
         self.wake_file_size_sampler();
     }
 
     /// Wakes the thread that samples the sizes of written files. If it was idle, also wakes the background eviction thread,
     /// which polls more often while values are being written.
     pub(in crate::store) fn wake_file_size_sampler(&self) {
-        if self.writes.wake_file_size_sampler() {
+        if self.base.writes.wake_file_size_sampler() {
             self.quotas.wake_background_eviction();
         }
     }
@@ -90,14 +90,15 @@ impl SpaceMeter {
         bytes: u64,
         most_bytes: u64,
     ) -> FileGrowthFacts {
-        let is_in_stand_in = self.disk.health().is_stand_in_store();
+        let is_in_stand_in = self.base.disk.health().is_stand_in_store();
         FileGrowthFacts { bytes, most_bytes, is_in_stand_in, ..FileGrowthFacts::default() }
     }
 
     /// Samples every value that is staged or edited in place.
     pub(in crate::store) fn sample_all_written_files(&self) -> Vec<WrittenFileSizeSample> {
         let largest_bytes = self.max_allowed_value_bytes();
-        self.writes
+        self.base
+            .writes
             .all()
             .into_iter()
             .filter_map(|write| self.measure_size_of_written_file(write, largest_bytes))
@@ -111,7 +112,7 @@ impl SpaceMeter {
     ) -> Option<WrittenFileSizeSample> {
         let attr = os::stat_unsettled(&*file).ok()?;
         let edited = staged_by.is_none().then_some(node);
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let counted = |id| index.linked(id).map_or_else(|_| index.unlinked_bytes_of(id), |n| n.blocks * 512);
         let most_in_place =
             edited.and_then(|id| index.max_bytes_for_edit_in_place(id, self.quotas.quota_bytes()));

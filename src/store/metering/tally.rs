@@ -144,7 +144,7 @@ impl SpaceMeter {
 
     /// A value's size limit: the quota less permanently pinned bytes or, if larger, a tenant's unpinned reserved space.
     pub(in crate::store) fn max_allowed_value_bytes(&self) -> u64 {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let pinned = |limit| UnevictableBytesTally::from_totals(&index, limit, None).pinned;
         if pinned(CapacityLimit::Quota) == 0 {
             return self.quotas.quota_bytes();
@@ -257,7 +257,7 @@ impl SpaceMeter {
         let mut spared: HashSet<NodeId> = put.replaces.into_iter().collect();
         if obstacle >= UnevictableReason::InUse {
             spared.extend(index.protected_empty_values.keys());
-            let edits = self.writes.in_place_edits().into_iter();
+            let edits = self.base.writes.in_place_edits().into_iter();
             spared.extend(
                 edits.filter(|it| obstacle >= UnevictableReason::Passing || !it.is_closing).map(|it| it.node),
             );
@@ -274,7 +274,7 @@ impl SpaceMeter {
         };
         limit.reserved_by_publications(index) > 0
             || index.usage_being_evicted(limit.tenant()).keys > 0
-            || self.writes.in_place_edits().iter().any(|it| it.is_closing && is_under_limit(it.node))
+            || self.base.writes.in_place_edits().iter().any(|it| it.is_closing && is_under_limit(it.node))
     }
 }
 

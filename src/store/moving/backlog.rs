@@ -56,7 +56,7 @@ impl RecordMover {
             || [from, to]
                 .into_iter()
                 .any(|name| self.is_blocked_by_directory_rename(&tenant_epoch, name, RecordKind::File));
-        let serves_attached = self.index.lock().attached.served.keys > 0;
+        let serves_attached = self.base.index.lock().attached.served.keys > 0;
         let may_be_attached = |id: &NodeId| {
             serves_attached && (self.records.is_directory(*id) || self.records.is_in_legacy_directory(*id))
         };
@@ -71,7 +71,7 @@ impl RecordMover {
         entry: EntryName<'_>,
         kind: RecordKind,
     ) -> bool {
-        let key = || self.index.lock().key_of_entry(entry.dir, entry.name);
+        let key = || self.base.index.lock().key_of_entry(entry.dir, entry.name);
         tenant_epoch.relocation.has_unfinished_directory_rename()
             && key().is_ok_and(|key| tenant_epoch.relocation.blocks_publication_of(&key, kind))
     }
@@ -99,7 +99,7 @@ impl RecordMover {
     /// the store, because the key inside a Mooncake file cannot be changed.
     pub(in crate::store) fn mooncake_values_in_subtree(&self, id: NodeId) -> Result<Vec<NodeId>> {
         let mut nodes = {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             if index.attached.served.keys == 0 || index.linked(id).is_err() {
                 return Ok(Vec::new());
             }

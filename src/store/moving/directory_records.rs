@@ -33,7 +33,7 @@ impl RecordMover {
             drop(locked);
             self.move_renamed_records(&tenant_epoch, usize::MAX)?;
         };
-        let counted = self.index.lock().counted_bytes(id);
+        let counted = self.base.index.lock().counted_bytes(id);
         let reserve = |bytes: u64| {
             self.quotas.reserve_for_attributes(tenant_epoch.number, bytes.saturating_sub(counted))
         };
@@ -54,10 +54,11 @@ impl RecordMover {
     pub(in crate::store) fn create_missing_subdirectory_records(&self, id: NodeId) -> Result<()> {
         let is_long =
             |dir: &Directory| dir.subdirs > 0 && dir.children.len() > limits::NODES_VISITED_PER_LOCK;
-        if is_long(self.index.lock().dir(id)?) {
+        if is_long(self.base.index.lock().dir(id)?) {
             require_blocking_allowed("a search of a large directory")?;
         }
-        self.index
+        self.base
+            .index
             .subdirectories(id)
             .into_iter()
             .try_for_each(|id| self.create_record_if_directory_lacks_one(id))

@@ -77,10 +77,10 @@ impl RecordMover {
             // The Mooncake file is gone, so there is nothing to copy. The next open of the key drops its node.
             return Ok(true);
         };
-        let name = format!("{}.{}", place.digest, self.disk.next_file_name_serial());
+        let name = format!("{}.{}", place.digest, self.base.disk.next_file_name_serial());
         step!("migrate.stage");
         let staged = self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
-            self.disk.staging().create_file(&name, 0o600)
+            self.base.disk.staging().create_file(&name, 0o600)
         })?;
         let migration = MooncakeValueCopyAttempt {
             id,
@@ -95,7 +95,7 @@ impl RecordMover {
         if !matches!(done, Ok(true)) {
             // Delete the staged copy. If the attempt failed after its rename, the name is already gone and this does
             // nothing.
-            self.disk.staging().unlink(&name)?;
+            self.base.disk.staging().unlink(&name)?;
         }
         done
     }
@@ -127,7 +127,7 @@ impl RecordMover {
             ..tenant_epoch.new_record_metadata(RecordKind::File, place.key.clone())
         };
         self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
-            self.disk.write_record_xattr(staged, &record)
+            self.base.disk.write_record_xattr(staged, &record)
         })?;
         copy_attributes(source, found, staged)?;
         let shard = self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
@@ -136,7 +136,7 @@ impl RecordMover {
         step!("migrate.reserve");
         let needs = SpaceRequest { bytes: os::stat(staged)?.allocated_bytes(), key: false, is_content: true };
         let _reservation = self.capacity.reserve(tenant_epoch, needs, Some(id))?;
-        if self.horizon.must_sync_before_publishing(staged)? {
+        if self.base.horizon.must_sync_before_publishing(staged)? {
             os::sync_file(staged)?;
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(false) };
@@ -151,16 +151,16 @@ impl RecordMover {
         // the index knowing of it.
         let os::Attr { blocks, ino, .. } = os::stat(staged)?;
         step!("migrate.rename");
-        let source = RenameSourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
+        let source = RenameSourceFile { dir: self.base.disk.staging(), name, inode: ino, digest: None };
         self.records.rename_into_shard(source, tenant_epoch, place, &shard, false)?;
         {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             index.mark_legacy_files_outdated(id)?;
             index.set_blocks(id, blocks)?;
         }
         attached.migrated.fetch_add(1, Ordering::Relaxed);
         step!("migrate.renamed");
-        if self.disk.syncs_every_change() {
+        if self.base.disk.syncs_every_change() {
             // The new record must be durable before the copy in the Mooncake directory is deleted.
             shard.sync()?;
         }

@@ -1,8 +1,6 @@
 //! `RecordMover` gives a key its own record in the right place before it is changed. It moves records after a directory's
 //! rename, copies values from an attached Mooncake directory into the store, and creates the records of directories that
 //! exist only in the index. It owns no state.
-//!
-//! It may call `ValueReader`, `Removing`, `SpaceAllocator`, `Quotas` and `Records`.
 
 pub(super) mod backlog;
 pub(super) mod copy;
@@ -14,9 +12,6 @@ mod relocation;
 use std::sync::Arc;
 
 use crate::store::base::Base;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
@@ -30,14 +25,12 @@ pub(crate) struct RecordMover {
     capacity: Arc<SpaceAllocator>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    horizon: Arc<LastSyncTracker>,
-    index: Arc<CheckedIndexLock>,
+    base: Arc<Base>,
 }
 
 impl RecordMover {
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         capacity: &Arc<SpaceAllocator>,
@@ -50,9 +43,7 @@ impl RecordMover {
             capacity: Arc::clone(capacity),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            horizon: Arc::clone(&base.horizon),
-            index: Arc::clone(&base.index),
+            base: Arc::clone(base),
         }
     }
 }

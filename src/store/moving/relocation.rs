@@ -99,7 +99,7 @@ impl RecordMover {
     /// Moves up to `most` records to their new keys for each tenant that has a pending directory rename.
     pub(in crate::store) fn advance_all_directory_renames(&self, most: usize, turn: TimeSlice) {
         let tenant_epochs: Vec<_> = {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             let moving = index.tenants.iter().filter(|t| t.home.relocation.has_unfinished_directory_rename());
             moving.map(|t| Arc::clone(&t.home)).collect()
         };
@@ -131,7 +131,7 @@ impl RecordMover {
                         "discarding a directory rename that predates a removal of tenant {}",
                         tenant_epoch.tenant
                     );
-                    self.disk.remove_pending_rename_xattrs(std::slice::from_ref(tenant_epoch))?;
+                    self.base.disk.remove_pending_rename_xattrs(std::slice::from_ref(tenant_epoch))?;
                     continue;
                 }
                 Some(StoredDirectoryRename::Unreadable(e)) => {
@@ -148,7 +148,7 @@ impl RecordMover {
             // Older releases did not store the epoch in the rename attribute, so rewrite the attribute with it. Without
             // the epoch, the next start would have to infer it from the directory's contents, which may have changed by
             // then.
-            if let Err(e) = self.disk.store_pending_rename(tenant_epoch, &rename) {
+            if let Err(e) = self.base.disk.store_pending_rename(tenant_epoch, &rename) {
                 log::warn!(
                     "cannot record the epoch of a directory rename of tenant {}: {e}",
                     tenant_epoch.tenant
@@ -199,7 +199,7 @@ impl RecordMover {
                 })
             });
             for top in nodes.filter(|id| *id != NOWHERE) {
-                let subtree = self.index.lock().subtree(top, usize::MAX)?;
+                let subtree = self.base.index.lock().subtree(top, usize::MAX)?;
                 self.records.for_each_record_key_and_kind(&subtree, |key, kind| {
                     let moved = later.iter().rfold(key, |key, one| one.undo(&key, kind).unwrap_or(key));
                     let old = current.undo(&moved, kind).map(|key| RecordPath::new(tenant_epoch, key, kind));

@@ -1,6 +1,4 @@
 //! `NamespaceEditor` makes, renames and deletes directories and the names of keys. It owns no state.
-//!
-//! It may call `TenantEditor`, `ValueWriter`, `AttributeWriter`, `RecordMover`, and the lower-level components among its fields.
 
 mod directories;
 pub mod names;
@@ -11,18 +9,12 @@ use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
 use crate::store::base::Base;
-use crate::store::counters::Counters;
-use crate::store::disk::Disk;
 use crate::store::eviction::Evictor;
 use crate::store::hits::HitCounter;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
-use crate::store::report::sizing::SharedHitRatioEstimator;
-use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::tenants::TenantEditor;
 use crate::store::writing::ValueWriter;
 
@@ -37,18 +29,13 @@ pub(crate) struct NamespaceEditor {
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    index: Arc<CheckedIndexLock>,
-    writes: Arc<OpenWriteTable>,
-    sizing: Arc<SharedHitRatioEstimator>,
-    run_state: Arc<StartupRecoveryState>,
-    counters: Arc<Counters>,
+    base: Arc<Base>,
 }
 
 impl NamespaceEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
@@ -69,12 +56,7 @@ impl NamespaceEditor {
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            index: Arc::clone(&base.index),
-            writes: Arc::clone(&base.writes),
-            sizing: Arc::clone(&base.sizing),
-            run_state: Arc::clone(&base.run_state),
-            counters: Arc::clone(&base.counters),
+            base: Arc::clone(base),
         }
     }
 }

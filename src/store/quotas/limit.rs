@@ -184,19 +184,19 @@ impl Quotas {
     pub(in crate::store) fn sample_disk(&self, margin: u64) -> Result<FsSpace> {
         // Read usage before the free space. An eviction in between then makes the disk seem larger rather than smaller,
         // and so causes no needless evictions.
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let bytes = CapacityLimit::DiskBytes.used_by_published_records(&index);
         let keys = CapacityLimit::Inodes.used_by_published_records(&index);
         drop(index);
-        let space = self.disk.measure_space_syncing_if_low(margin)?;
+        let space = self.base.disk.measure_space_syncing_if_low(margin)?;
         let kept_free =
-            free_bytes_kept_by_eviction(&space).saturating_add(self.disk.min_free_deficit(&space));
+            free_bytes_kept_by_eviction(&space).saturating_add(self.base.disk.min_free_deficit(&space));
         let bytes = bytes.saturating_add(space.available_bytes).saturating_sub(kept_free);
         let bytes = bytes.min(self.learned_sizes.bytes_of(None).unwrap_or(u64::MAX));
         // btrfs has no fixed number of inodes, and reports none.
         let free_inodes = if space.total_inodes == 0 { u64::MAX } else { space.available_inodes };
         self.most_disk_bytes.store(bytes, Ordering::Relaxed);
-        let kept_inodes = free_inodes_kept_by_eviction(&space) + self.disk.min_free_inodes(&space);
+        let kept_inodes = free_inodes_kept_by_eviction(&space) + self.base.disk.min_free_inodes(&space);
         let keys = keys.saturating_add(free_inodes).saturating_sub(kept_inodes);
         self.most_disk_keys.store(keys, Ordering::Relaxed);
         Ok(space)
@@ -211,7 +211,7 @@ impl Quotas {
             }
             CapacityLimit::Quota => Some(self.quota_bytes()),
             CapacityLimit::OwnerQuota(number) => self.learned_sizes.bytes_of(Some(number)),
-            CapacityLimit::MaxKeys => self.settings.quota.max_keys,
+            CapacityLimit::MaxKeys => self.base.settings.quota.max_keys,
             CapacityLimit::DiskBytes => Some(self.most_disk_bytes.load(Ordering::Relaxed)),
             CapacityLimit::Inodes => Some(self.most_disk_keys.load(Ordering::Relaxed)),
         };
@@ -240,7 +240,7 @@ impl Quotas {
         let tenant = level.limit.tenant().and_then(|number| index.tenants.get(number as usize));
         let kept =
             tenant.map_or(0, |t| if t.never_evicts() { level.size } else { t.reserve_bytes.min(level.size) });
-        percent(level.size, self.settings.quota.high_percent).max(kept)
+        percent(level.size, self.base.settings.quota.high_percent).max(kept)
     }
 
     /// Returns whether any limit that applies to a tenant is above its high watermark, so that background eviction is due.

@@ -1,6 +1,4 @@
 //! `Quotas` owns the store's limits, and the signal that wakes background eviction. It compares the usage with each limit.
-//!
-//! It may call `Records`.
 
 mod learned_sizes;
 pub(super) mod limit;
@@ -12,15 +10,10 @@ pub(super) mod usage;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::config::{BytesOrDiskPercent, StoreSettings};
+use crate::config::BytesOrDiskPercent;
 use crate::error::{Error, Kind};
 use crate::store::base::Base;
-use crate::store::disk::Disk;
-use crate::store::index::check::CheckedIndexLock;
-use crate::store::open_writes::OpenWriteTable;
 use crate::store::records::Records;
-use crate::store::report::errors::BackgroundErrorLog;
-use crate::store::report::sizing::SharedHitRatioEstimator;
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
@@ -35,19 +28,14 @@ pub(crate) struct Quotas {
     learned_sizes: learned_sizes::LearnedFilesystemQuotas,
     keeper: Arc<WakeSignal>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    index: Arc<CheckedIndexLock>,
-    writes: Arc<OpenWriteTable>,
-    errors: Arc<BackgroundErrorLog>,
-    sizing: Arc<SharedHitRatioEstimator>,
-    settings: Arc<StoreSettings>,
+    base: Arc<Base>,
 }
 
-tables!(Quotas { learned_sizes } except { sizes, records, disk, index, writes, errors, sizing, settings });
+tables!(Quotas { learned_sizes } except { sizes, records, base });
 
 impl Quotas {
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         quota: BytesOrDiskPercent,
         disk_bytes: u64,
@@ -60,12 +48,7 @@ impl Quotas {
             learned_sizes: learned_sizes::LearnedFilesystemQuotas::default(),
             keeper: Arc::default(),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            index: Arc::clone(&base.index),
-            writes: Arc::clone(&base.writes),
-            errors: Arc::clone(&base.errors),
-            sizing: Arc::clone(&base.sizing),
-            settings: Arc::clone(&base.settings),
+            base: Arc::clone(base),
         }
     }
 
@@ -77,7 +60,7 @@ impl Quotas {
     pub(super) fn no_space_error(&self, why: &str) -> Error {
         Error::new(
             Kind::NoSpace,
-            format!("{why} ({} of {} bytes used)", self.index.lock().usage.bytes, self.quota_bytes()),
+            format!("{why} ({} of {} bytes used)", self.base.index.lock().usage.bytes, self.quota_bytes()),
         )
     }
 

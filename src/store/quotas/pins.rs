@@ -119,10 +119,10 @@ impl Quotas {
         more_bytes: u64,
         counted: CountedPins,
     ) -> Result<()> {
-        if owner == 0 || owner == self.disk.daemon_uid() || more_bytes == 0 {
+        if owner == 0 || owner == self.base.disk.daemon_uid() || more_bytes == 0 {
             return Ok(());
         }
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         if index.tenants[tenant_epoch.number as usize].never_evicts() {
             // A tenant that never evicts has its whole quota reserved, so its pins take nothing more from other tenants.
             return Ok(());
@@ -156,7 +156,7 @@ impl Quotas {
     /// Fails with [`Kind::TenantQuota`] if a value was unpinned because an edit grew it past the bytes that its tenant
     /// may pin.
     pub(in crate::store) fn fail_if_growth_cost_value_its_pin(&self, id: NodeId) -> Result<()> {
-        if self.writes.was_unpinned_for_growth(id) && !self.records.is_pinned(id) {
+        if self.base.writes.was_unpinned_for_growth(id) && !self.records.is_pinned(id) {
             let sentence =
                 "the value has grown past its tenant's limit for pins: it is kept, but no longer pinned";
             return Err(Error::new(Kind::TenantQuota, sentence));
@@ -173,7 +173,7 @@ impl Quotas {
         bytes: u64,
     ) -> Result<()> {
         let (tenant_epoch, pinned_bytes) = {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             let Some(node) = index.linked(id).ok().filter(|_| index.is_pinned_for_ever(id)) else {
                 return Ok(());
             };

@@ -89,7 +89,7 @@ impl Quotas {
         number: u32,
         bytes: u64,
     ) -> Result<Option<Reservation<'_>>> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let tenant = &index.tenants[number as usize];
         if bytes == 0 || !tenant.never_evicts() {
             return Ok(None);
@@ -101,11 +101,11 @@ impl Quotas {
             );
             return Err(Error::new(Kind::TenantQuota, sentence));
         }
-        Ok(Some(Reservation::new(&self.index, &mut index, number, Usage { bytes, keys: 0 })))
+        Ok(Some(Reservation::new(&self.base.index, &mut index, number, Usage { bytes, keys: 0 })))
     }
 
     /// Ends a staged value's reservation.
     pub(in crate::store) fn release_staged_reservation(&self, room: StagedValueReservation) {
-        room.end(&mut self.index.lock());
+        room.end(&mut self.base.index.lock());
     }
 }

@@ -70,8 +70,8 @@ impl Quotas {
     /// Applies a mount's settings. Without a `kept_quota`, it also deletes the run-time quota that an earlier mount saved.
     pub(crate) fn set_mount_sizes(&self, mount: MountSizeSettings) {
         if mount.kept_quota.is_none()
-            && let Err(e) = self.disk.spare_blocks().release_and_retry_if_disk_full(|| {
-                os::xattr_remove(self.disk.data_dir(), RUNTIME_QUOTA_XATTR)
+            && let Err(e) = self.base.disk.spare_blocks().release_and_retry_if_disk_full(|| {
+                os::xattr_remove(self.base.disk.data_dir(), RUNTIME_QUOTA_XATTR)
             })
         {
             log::warn!("cannot forget the quota of an earlier mount, which may return after a crash: {e}");
@@ -79,7 +79,7 @@ impl Quotas {
         let mut sizes = self.sizes.lock();
         (sizes.quota, sizes.option) = (mount.kept_quota.unwrap_or(mount.size), Some(mount.size));
         sizes.min_free = mount.min_free;
-        self.disk.set_min_free_inodes_percent(mount.min_free_inodes_percent);
+        self.base.disk.set_min_free_inodes_percent(mount.min_free_inodes_percent);
         self.apply_quota_and_min_free(&sizes);
         self.wake_background_eviction();
     }
@@ -92,7 +92,7 @@ impl Quotas {
             (quota.bytes_of(sizes.disk_bytes), sizes.option)
         };
         self.require_quota_covers_reserves(bytes)?;
-        let pinned = self.index.lock().pinned_bytes;
+        let pinned = self.base.index.lock().pinned_bytes;
         if pinned > bytes {
             let sentence =
                 format!("{pinned} bytes are pinned, more than a quota of {bytes} bytes; unpin some first");
@@ -100,9 +100,10 @@ impl Quotas {
         }
         if let Some(size) = option {
             let text = format!("{quota} {size}");
-            let keep =
-                || os::xattr_set(self.disk.data_dir(), RUNTIME_QUOTA_XATTR, text.as_bytes(), XattrMode::Set);
-            self.disk.spare_blocks().release_and_retry_if_disk_full(keep)?;
+            let keep = || {
+                os::xattr_set(self.base.disk.data_dir(), RUNTIME_QUOTA_XATTR, text.as_bytes(), XattrMode::Set)
+            };
+            self.base.disk.spare_blocks().release_and_retry_if_disk_full(keep)?;
         }
         {
             let mut sizes = self.sizes.lock();
@@ -128,7 +129,7 @@ impl Quotas {
 
     /// Brings the quota and `--min-free` up to date with the size of the filesystem and with the reserves.
     pub(in crate::store) fn update_limits_for_disk_size(&self) {
-        let total = self.disk.data_dir().space().map_or(0, |space| space.total_bytes);
+        let total = self.base.disk.data_dir().space().map_or(0, |space| space.total_bytes);
         let mut sizes = self.sizes.lock();
         // A ZFS dataset's size varies with its pool's use, and each change of the quota resets the hit-ratio estimates.
         if total > 0 && total.abs_diff(sizes.disk_bytes) > sizes.disk_bytes / 100 {
@@ -140,13 +141,13 @@ impl Quotas {
     /// Sets the quota and `--min-free` in bytes. The quota is never less than the sum of the tenants' reserves.
     fn apply_quota_and_min_free(&self, sizes: &QuotaAndMinFreeSettings) {
         let wanted = sizes.quota.bytes_of(sizes.disk_bytes);
-        let reserved = self.index.lock().guaranteed_bytes_except(None);
+        let reserved = self.base.index.lock().guaranteed_bytes_except(None);
         let quota = wanted.max(reserved);
-        self.disk.set_min_free_bytes(sizes.min_free.bytes_of(sizes.disk_bytes));
+        self.base.disk.set_min_free_bytes(sizes.min_free.bytes_of(sizes.disk_bytes));
         if self.quota.swap(quota, Ordering::Relaxed) == quota {
             return;
         }
-        self.sizing.reset_counts_after_quota_change(None);
+        self.base.sizing.reset_counts_after_quota_change(None);
         if quota > wanted {
             let message = format!(
                 "the store's quota is {} instead of {}, because its tenants reserve that much; lower their reserves \
@@ -155,7 +156,7 @@ impl Quotas {
                 format_size(wanted)
             );
             log::warn!("{message}");
-            self.errors.note_error(message);
+            self.base.errors.note_error(message);
         }
     }
 

@@ -17,7 +17,7 @@ impl Quotas {
         tenant_epoch: &TenantEpoch,
         needs: SpaceRequest,
     ) -> bool {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let reserved = Usage { bytes: index.reserved_bytes + needs.bytes, keys: index.reserved_keys + 1 };
         let levels = self.eviction_goals_for_tenant(&index, tenant_epoch.number);
         levels.iter().all(|level| level.limit.amount_in(reserved) <= level.size / RESERVATION_LIMIT_DIVISOR)
@@ -26,7 +26,7 @@ impl Quotas {
     /// Returns whether keys would have to be evicted, for the store's quota or `--max-keys`, before another `bytes` can
     /// be published.
     pub(crate) fn must_evict_for(&self, bytes: u64) -> bool {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let adds = Usage { bytes, keys: 1 };
         [CapacityLimit::Quota, CapacityLimit::MaxKeys].into_iter().any(|limit| {
             limit.used(&index).saturating_add(limit.amount_in(adds))
@@ -42,7 +42,7 @@ impl Quotas {
         more: Usage,
     ) -> Result<()> {
         self.sample_disk(0)?;
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         for level in self.eviction_goals_for_tenant(&index, tenant_epoch.map_or(u32::MAX, |of| of.number)) {
             let more = level.limit.amount_in(more);
             let used = level.limit.used(&index);
@@ -61,7 +61,7 @@ impl Quotas {
                 _ => (Kind::NoSpace, "the quota".to_owned()),
             };
             let unit = if level.limit.counts_keys() { "keys" } else { "bytes" };
-            let percent = self.settings.quota.high_percent;
+            let percent = self.base.settings.quota.high_percent;
             let why = format!(
                 "{more} {unit} more do not fit: {used} {unit} are used, and eviction begins at {high}, {percent} % of {of}"
             );
@@ -72,12 +72,12 @@ impl Quotas {
 
     /// Refuses a quota for the store that is less than the sum of its tenants' reserves.
     pub(in crate::store) fn require_quota_covers_reserves(&self, quota_bytes: u64) -> Result<()> {
-        require_reserves_within_quota(quota_bytes, self.index.lock().guaranteed_bytes_except(None))
+        require_reserves_within_quota(quota_bytes, self.base.index.lock().guaranteed_bytes_except(None))
     }
 
     /// The used bytes, the keys and the quota of one tenant, or of the whole store.
     pub(crate) fn usage(&self, tenant: Option<&Tenant>) -> (u64, u64, u64) {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let quota = self.quota_bytes();
         let of_tenant = tenant
             .and_then(|t| index.child(ROOT, t.as_str().as_bytes()))
@@ -89,9 +89,9 @@ impl Quotas {
     /// Logs a warning if the quota is larger than the disk.
     pub(in crate::store) fn warn_of_small_disk(&self) {
         let quota = self.quota_bytes();
-        if let Ok(space) = self.disk.data_dir().space()
+        if let Ok(space) = self.base.disk.data_dir().space()
             && space.total_bytes < quota
-            && !self.disk.health().is_stand_in_store()
+            && !self.base.disk.health().is_stand_in_store()
         {
             log::warn!(
                 "the quota of {} is more than the {} of the store's disk, so the disk's size is the limit",

@@ -16,7 +16,7 @@ impl ValueReader {
     /// Finds the value `name` in `dir`, without a read of the disk unless the index may be wrong about it. Fails for a
     /// directory, a symbolic link, or a key that is no valid path.
     pub(crate) fn find_value_in_directory(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let Some(id) = index.child(dir, name).filter(|id| !index.is_hidden_by_removal(*id)) else {
             return Ok(None);
         };
@@ -25,7 +25,7 @@ impl ValueReader {
             return Err(Error::new(Kind::Unsupported, "the name must be looked up by its path"));
         }
         drop(index);
-        let is_in_doubt = self.disk.health().may_have_lost_value(id.0);
+        let is_in_doubt = self.base.disk.health().may_have_lost_value(id.0);
         let is_there = match is_in_doubt || self.lifetimes.ttl_tracking_state().has_unread_deadlines() {
             true => self.tree.attr(id)?.is_some(),
             false => !self.lifetimes.has_expired(id),
@@ -58,7 +58,7 @@ impl ValueReader {
             self.count_refused_descriptor_request(id, FdPassingRefusalReason::Attached);
             return Err(refused());
         }
-        if value.attr.uid == *ONLY_IDMAPPED_UID || self.index.lock().linked(id)?.writers > 0 {
+        if value.attr.uid == *ONLY_IDMAPPED_UID || self.base.index.lock().linked(id)?.writers > 0 {
             return Err(refused());
         }
         may_read(&value.file, value.attr)?;
@@ -77,13 +77,13 @@ impl ValueReader {
     /// Counts a refusal to pass a record's descriptor to a client, for the tenant of a value or directory.
     pub(crate) fn count_refused_descriptor_request(&self, id: NodeId, why: FdPassingRefusalReason) {
         if let Ok(tenant_epoch) = self.records.tenant_epoch_of(id) {
-            self.index.lock().traffic.count_refused_fd_passing(tenant_epoch.number, why);
+            self.base.index.lock().traffic.count_refused_fd_passing(tenant_epoch.number, why);
         }
     }
 
     /// Reads a record's inode and ACL block into the kernel's cache, so that opening it for a client need not wait.
     pub(crate) fn prefetch_record_inode_and_acl(&self, id: NodeId, through: &Handles) {
-        let handle = || self.index.lock().get(id).map(|node| node.handle).unwrap_or_default();
+        let handle = || self.base.index.lock().get(id).map(|node| node.handle).unwrap_or_default();
         // Reading the attributes stores the file handle as a side effect, if the record's path is not cached.
         if !handle().is_known() {
             drop(self.tree.attr(id));

@@ -68,7 +68,7 @@ impl ValueReader {
         from: ReadFrom,
     ) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
         if self.verifies_at_open(id) && !self.tree.is_hidden_by_removal(id) {
-            self.disk.health().require_working()?;
+            self.base.disk.health().require_working()?;
             if from == ReadFrom::PageCache {
                 self.verify_checksum_before_use(id)?;
             } else {
@@ -90,7 +90,7 @@ impl ValueReader {
         if self.tree.is_hidden_by_removal(id) {
             return Ok(None);
         }
-        self.disk.health().require_working()?;
+        self.base.disk.health().require_working()?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let Some(value) = self.records.open_value_of_locked_key(&locked)? else { return Ok(None) };
         if !self.records.is_in_legacy_directory(id) && self.is_damaged_by_writeback(id, &value, from)? {
@@ -104,17 +104,21 @@ impl ValueReader {
     /// that failed, the next read would get zeros. So the writeback is done here, where its failure is still a miss.
     fn is_damaged_by_writeback(&self, id: NodeId, value: &OpenValue, from: ReadFrom) -> Result<bool> {
         if from != ReadFrom::PageCache
-            && !self.horizon.is_before_last_sync(value.attr.ctime)
+            && !self.base.horizon.is_before_last_sync(value.attr.ctime)
             && (from == ReadFrom::Disk || checksum_of_record(&value.file)?.is_none())
             && os::may_have_unwritten_pages(&value.file)
         {
             require_blocking_allowed("writing a value back")?;
-            match self.horizon.sync_record_or_mark_damaged(id.0, &value.file, |file| os::write_back(file)) {
+            match self
+                .base
+                .horizon
+                .sync_record_or_mark_damaged(id.0, &value.file, |file| os::write_back(file))
+            {
                 Err(e) if e.is_of_disk() => return Ok(true),
                 written => written?,
             }
         }
-        self.horizon.check_for_writeback_damage(id.0, &value.file, &value.attr)
+        self.base.horizon.check_for_writeback_damage(id.0, &value.file, &value.attr)
     }
 
     /// Returns whether an open value's time to live has passed. A value in Mooncake's files is not checked.
@@ -131,7 +135,7 @@ impl ValueReader {
         opener: Option<Opener>,
         is_hit: bool,
     ) {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         index.opened(locked.id, opener, Some(value.attr.size_bytes));
         if is_hit {
             self.hits.count_hit_locked(index, locked.id, locked.place.name, value.attr.size_bytes);
@@ -142,14 +146,14 @@ impl ValueReader {
     /// dropped one by one.
     pub(crate) fn is_slow_to_delete(&self, id: NodeId) -> bool {
         const SLOW_DELETE_THRESHOLD_BYTES: u64 = 16 << 20;
-        self.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > SLOW_DELETE_THRESHOLD_BYTES)
+        self.base.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > SLOW_DELETE_THRESHOLD_BYTES)
     }
 
     /// Returns whether changing this node is likely to block, because its record is not in the kernel's cache or
     /// another thread holds its key's lock.
     pub(crate) fn is_change_likely_to_block(&self, id: NodeId) -> bool {
         {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             let is_value = index.linked(id).is_ok_and(|node| node.dir.is_none());
             // A value that is in use or was just written is cached. Skip the probe for it, so that puts stay cheap.
             if !is_value || index.is_written_or_protected(id) || index.order.is_fresh(id.slot()) {

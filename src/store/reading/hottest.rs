@@ -28,7 +28,7 @@ impl ValueReader {
             return vec![at];
         }
         let below = |index: &Index, id, _| index.is_value_below(id, at).then_some(id);
-        let mut values: Vec<NodeId> = self.index.map_keys_in_eviction_order(below).collect();
+        let mut values: Vec<NodeId> = self.base.index.map_keys_in_eviction_order(below).collect();
         values.reverse();
         values
     }

@@ -15,21 +15,21 @@ use crate::store::record_file::RecordLookup;
 impl ValueReader {
     /// Returns whether records get a checksum.
     pub(crate) fn keeps_checksums(&self) -> bool {
-        self.settings.checksum == Checksum::On
+        self.base.settings.checksum == Checksum::On
     }
 
     /// Notes that a value may change without the daemon's knowledge, as through a writable mapping. Its
     /// record never gets a checksum.
     pub(crate) fn disable_checksum_for_value(&self, id: NodeId) {
-        if let Ok(node) = self.index.lock().get_mut(id) {
+        if let Ok(node) = self.base.index.lock().get_mut(id) {
             node.content.unseen = true;
         }
     }
 
     /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may take long.
     pub(crate) fn needs_verification_before_use(&self, id: NodeId) -> bool {
-        self.run_state.was_last_stop_unclean()
-            && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
+        self.base.run_state.was_last_stop_unclean()
+            && self.base.index.lock().get(id).is_ok_and(|n| n.content.unverified)
     }
 
     /// Returns whether an open must verify the value. Without `--checksum on`, only the first open after a crash does.
@@ -43,10 +43,10 @@ impl ValueReader {
         id: NodeId,
         file: &File,
     ) -> Option<ChecksumComputedWithoutLock> {
-        if !self.keeps_checksums() || self.index.lock().get(id).map_or(true, |n| n.content.unseen) {
+        if !self.keeps_checksums() || self.base.index.lock().get(id).map_or(true, |n| n.content.unseen) {
             return None;
         }
-        let edits = self.writes.edit_count_of(id);
+        let edits = self.base.writes.edit_count_of(id);
         match read_sum(file) {
             Ok((value, size_bytes)) => Some(ChecksumComputedWithoutLock { value, size_bytes, edits }),
             Err(e) => {
@@ -63,7 +63,7 @@ impl ValueReader {
         sum: ChecksumComputedWithoutLock,
         size_bytes: u64,
     ) -> bool {
-        sum.edits == self.writes.edit_count_of(id) && sum.size_bytes == size_bytes
+        sum.edits == self.base.writes.edit_count_of(id) && sum.size_bytes == size_bytes
     }
 
     /// Verifies a record's checksum before an open, if [`Self::verifies_at_open`] says so. A record that fails is
@@ -82,7 +82,7 @@ impl ValueReader {
             if !self.verifies_at_open(id) {
                 return Ok(());
             }
-            let edits = self.writes.edit_count_of(id);
+            let edits = self.base.writes.edit_count_of(id);
             let Some(lock) = self.records.lock_key(id)? else { return Ok(()) };
             let tenant_epoch = Arc::clone(&lock.tenant_epoch);
             let place = lock.place.clone();
@@ -91,7 +91,7 @@ impl ValueReader {
             else {
                 return Ok(());
             };
-            let before_edit = self.writes.checksum_before_edit(id);
+            let before_edit = self.base.writes.checksum_before_edit(id);
             let expected = || record.checksum.or_else(|| Some(before_edit.as_ref()?.if_current()?.value));
             // Release the key's lock during the read. The last attempt keeps it, so that no edit can disturb the read.
             let lock = (attempt == MAX_UNLOCKED_VERIFY_ATTEMPTS).then_some(lock);
@@ -102,7 +102,7 @@ impl ValueReader {
             };
             if is_sound {
                 drop(lock);
-                if let Ok(node) = self.index.lock().get_mut(id) {
+                if let Ok(node) = self.base.index.lock().get_mut(id) {
                     node.content.unverified = false;
                 }
                 return Ok(());
@@ -111,7 +111,7 @@ impl ValueReader {
                 Some(lock) => lock,
                 None => {
                     let Some(lock) = self.records.lock_key(id)? else { return Ok(()) };
-                    if lock.place.digest != place.digest || self.writes.edit_count_of(id) != edits {
+                    if lock.place.digest != place.digest || self.base.writes.edit_count_of(id) != edits {
                         continue;
                     }
                     lock

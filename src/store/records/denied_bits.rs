@@ -29,7 +29,7 @@ pub(in crate::store) fn denied_by(mode: u32, has_parents_group: bool) -> u32 {
 impl Records {
     /// Adds `bits` to those that the tenant of `id` denies. Call it before a directory begins to deny them.
     pub(crate) fn note_denied_bits(&self, id: NodeId, bits: u32) -> Result<()> {
-        let known = || self.index.lock().tenant_of(id).map(|tenant| tenant.denied_bits);
+        let known = || self.base.index.lock().tenant_of(id).map(|tenant| tenant.denied_bits);
         if bits & !known()? == 0 {
             return Ok(());
         }
@@ -43,7 +43,7 @@ impl Records {
             }
             let text = format!("{wanted:02o}");
             home.top.with(|top| os::xattr_set(top, DENIED_BITS_XATTR, text.as_bytes(), XattrMode::Set))?;
-            self.index.lock().change_tenant(home.number, |tenant| tenant.denied_bits |= wanted);
+            self.base.index.lock().change_tenant(home.number, |tenant| tenant.denied_bits |= wanted);
             written = wanted;
         }
     }
@@ -51,13 +51,13 @@ impl Records {
     /// Notes the bits that the loaded directories deny, since older daemons have not noted them.
     pub(in crate::store) fn note_bits_denied_by_loaded_directories(&self) -> Result<()> {
         let denied = |id| {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             let node = index.linked(id).ok()?;
             let parent = Some(index.parent_of(node)).filter(|parent| *parent != ROOT)?;
             let (own, above) = (node.dir.as_ref()?.attr, index.dir(parent).ok()?.attr);
             Some((id, denied_by(own.mode, own.gid == above.gid)))
         };
-        let recorded = self.index.nodes_where(|node| node.dir.as_ref().is_some_and(|dir| dir.recorded));
+        let recorded = self.base.index.nodes_where(|node| node.dir.as_ref().is_some_and(|dir| dir.recorded));
         recorded.filter_map(denied).try_for_each(|(id, bits)| self.note_denied_bits(id, bits))
     }
 }

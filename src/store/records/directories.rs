@@ -32,10 +32,10 @@ impl Records {
         &self,
         pending: NodeId,
     ) -> Result<RmdirBlockingGuard<'_>> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let directory = index.parent_of(index.get(pending)?);
         index.dir_mut(directory)?.arrivals += 1;
-        Ok(RmdirBlockingGuard { index: &self.index, directory })
+        Ok(RmdirBlockingGuard { index: &self.base.index, directory })
     }
 
     /// Removes an empty directory if `condition` holds under the index lock. Returns whether it was removed.
@@ -48,13 +48,13 @@ impl Records {
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.lock_key(id)? else { return Ok(false) };
         let place = &locked.place;
-        let must_sync = self.horizon.may_lose_changes_with_drive() && self.is_kept(id);
+        let must_sync = self.base.horizon.may_lose_changes_with_drive() && self.is_kept(id);
         if must_sync {
             crate::at_once::require_blocking_allowed("a sync")?;
         }
         self.delete_rename_leftover_record(&tenant_epoch, place)?;
         let was = {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             if !condition(&index) {
                 return Ok(false);
             }
@@ -67,7 +67,7 @@ impl Records {
             return Ok(true);
         }
         let deleted = self.delete_record(&tenant_epoch, place);
-        deleted.inspect_err(|_| self.index.lock().relink_empty_dir(&tenant_epoch, was))?.outcome?;
+        deleted.inspect_err(|_| self.base.index.lock().relink_empty_dir(&tenant_epoch, was))?.outcome?;
         if must_sync {
             self.sync_shard_of(&tenant_epoch, place)?;
         }
@@ -83,7 +83,7 @@ impl Records {
     ) -> Result<()> {
         const NODES_READ_PER_INDEX_LOCK: usize = 512;
         for batch in nodes.chunks(NODES_READ_PER_INDEX_LOCK) {
-            let records = self.index.lock().records_of(batch)?;
+            let records = self.base.index.lock().records_of(batch)?;
             records.into_iter().try_for_each(|(key, kind)| visit(key, kind))?;
         }
         Ok(())
@@ -98,29 +98,29 @@ impl Records {
         place: &RecordPath,
         reserve: impl FnOnce(u64) -> Result<R>,
     ) -> Result<File> {
-        self.disk.with_staging_name(place.digest, |name| {
-            let attr = self.index.lock().dir(id)?.attr;
-            let file = self.disk.staging().create_file(name, attr.mode)?;
-            self.disk.chown_unless_daemon_owned(&file, attr.uid, attr.gid)?;
+        self.base.disk.with_staging_name(place.digest, |name| {
+            let attr = self.base.index.lock().dir(id)?.attr;
+            let file = self.base.disk.staging().create_file(name, attr.mode)?;
+            self.base.disk.chown_unless_daemon_owned(&file, attr.uid, attr.gid)?;
             if attr.mode & 0o7000 != 0 {
                 os::chmod(&file, attr.mode & 0o7777)?;
             }
             let record = tenant_epoch.new_record_metadata(RecordKind::Directory, place.key.clone());
-            self.disk.write_record_xattr(&file, &record)?;
+            self.base.disk.write_record_xattr(&file, &record)?;
             let shard = self.ensure_shard(tenant_epoch, place.digest)?;
-            if self.disk.syncs_every_change() {
+            if self.base.disk.syncs_every_change() {
                 os::sync_file(&file)?;
             }
             let Attr { blocks, ino, .. } = os::stat(&file)?;
             let _reservation = reserve(blocks * 512)?;
-            self.disk.staging().rename(name, &shard, place.digest.to_string(), RenameHow::Replace)?;
+            self.base.disk.staging().rename(name, &shard, place.digest.to_string(), RenameHow::Replace)?;
             tenant_epoch.known.add_record(place.digest, ino);
             {
-                let mut index = self.index.lock();
+                let mut index = self.base.index.lock();
                 index.set_blocks(id, blocks)?;
                 index.dir_mut(id)?.recorded = true;
             }
-            if self.disk.syncs_every_change() {
+            if self.base.disk.syncs_every_change() {
                 shard.sync()?;
             }
             Ok(file)

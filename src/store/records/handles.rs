@@ -40,7 +40,7 @@ impl Records {
 
     /// Returns an opener for file handles on the mount of the descriptor `on`. `None` if the daemon cannot use handles.
     pub(in crate::store) fn handle_opener_for_mount(&self, on: OwnedFd) -> Option<Handles> {
-        self.handles.with_mount_fd(on).filter(|handles| handles.of(self.disk.data_dir()).is_known())
+        self.handles.with_mount_fd(on).filter(|handles| handles.of(self.base.disk.data_dir()).is_known())
     }
 
     /// The attributes of a file, whether or not it has a name. `None` if it is gone.
@@ -78,7 +78,7 @@ impl Records {
         place: &RecordPath,
         id: NodeId,
     ) -> Result<Option<(File, Attr)>> {
-        let handle = self.index.lock().linked(id)?.handle;
+        let handle = self.base.index.lock().linked(id)?.handle;
         if !handle.is_known() || !self.pace.is_quick() {
             require_waiting_allowed()?;
         }
@@ -95,8 +95,8 @@ impl Records {
     /// Clears this file's handle from every node that has it, so that no key opens the file any more.
     pub(super) fn clear_file_handle_from_nodes(&self, file: &File) {
         let handle = self.handle_of(file);
-        for id in self.index.nodes_where(|node| node.handle.is_known() && node.handle == handle) {
-            if let Ok(node) = self.index.lock().get_mut(id) {
+        for id in self.base.index.nodes_where(|node| node.handle.is_known() && node.handle == handle) {
+            if let Ok(node) = self.base.index.lock().get_mut(id) {
                 node.handle = FileHandle::default();
             }
         }
@@ -105,7 +105,7 @@ impl Records {
     /// Stores the file handle of a linked value's record in its node, and returns it.
     pub(in crate::store) fn save_file_handle_in_node(&self, id: NodeId, file: &File) -> FileHandle {
         let handle = self.handle_of(file);
-        if let Ok(node) = self.index.lock().get_mut(id) {
+        if let Ok(node) = self.base.index.lock().get_mut(id) {
             node.handle = handle;
         }
         handle
@@ -114,7 +114,7 @@ impl Records {
     /// Notes that a file with these attributes is the valid record of a node, so that later opens can skip
     /// validation.
     pub(in crate::store) fn note_record_validated(&self, id: NodeId, attr: &Attr) {
-        if let Ok(node) = self.index.lock().get_mut(id) {
+        if let Ok(node) = self.base.index.lock().get_mut(id) {
             node.stamp = FileChangeHash::of(attr);
         }
     }
@@ -147,7 +147,7 @@ impl Records {
     }
 
     fn is_known_valid(&self, id: NodeId, file: &File, attr: &Attr) -> Result<bool> {
-        let (stamp, handle) = self.index.lock().linked(id).map(|node| (node.stamp, node.handle))?;
+        let (stamp, handle) = self.base.index.lock().linked(id).map(|node| (node.stamp, node.handle))?;
         if stamp != FileChangeHash::NONE {
             return Ok(stamp == FileChangeHash::of(attr));
         }

@@ -32,13 +32,13 @@ impl Records {
     pub(in crate::store) fn poll_deleted_open_records(&self) {
         self.probe_deleted_records_batch(usize::MAX, false);
         self.account_for_open_removed_records();
-        self.index.lock().loans.closed.clear();
+        self.base.index.lock().loans.closed.clear();
         self.uncount_vanished_records(self.tracked_deleted_open_records());
     }
 
     /// Stops counting the deleted records that the mount has closed and no client keeps open, ahead of the next poll.
     pub(in crate::store) fn uncount_closed_deleted_records(&self) {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let closed =
             index.loans.closed.iter().filter_map(|id| index.loans.kept_open.get(id).copied()).collect();
         drop(index);
@@ -48,7 +48,7 @@ impl Records {
     fn uncount_vanished_records(&self, loans: Vec<MaybeOpenDeletedRecord>) {
         for loan in loans {
             if matches!(self.stat_by_handle(loan.handle), Ok(None)) {
-                let mut index = self.index.lock();
+                let mut index = self.base.index.lock();
                 if index.loans.kept_open.remove(&loan.node).is_some() {
                     index.loans.closed.remove(&loan.node);
                     index.count_close(loan.node);
@@ -61,7 +61,7 @@ impl Records {
     /// Checks up to `most` deleted records. Returns `false` if none is left, or if one must be checked again later.
     fn probe_deleted_records_batch(&self, most: usize, of_removals: bool) -> bool {
         for _ in 0..most {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             let may_be_in_trash = of_removals && index.has_undeleted();
             let loans = &mut index.loans;
             let Some(loan) = (if of_removals { &mut loans.removed } else { &mut loans.deleted }).pop() else {
@@ -69,7 +69,7 @@ impl Records {
             };
             drop(index);
             let found = self.stat_by_handle(loan.handle);
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             index.release_tenant_number_of_record(loan);
             match found {
                 Ok(Some(attr)) if !attr.named => {
@@ -88,7 +88,7 @@ impl Records {
     }
 
     fn tracked_deleted_open_records(&self) -> Vec<MaybeOpenDeletedRecord> {
-        self.index.lock().loans.kept_open.values().copied().collect()
+        self.base.index.lock().loans.kept_open.values().copied().collect()
     }
 
     /// The deleted records that are still open, with their tenants and bytes. The bytes are 0 while the mount has the
@@ -97,7 +97,7 @@ impl Records {
         &self,
     ) -> Vec<(MaybeOpenDeletedRecord, Option<Tenant>, u64)> {
         let describe = |loan: MaybeOpenDeletedRecord| {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             let tenant = index.tenant_of(loan.node).ok().map(|entry| entry.home.tenant.clone());
             let is_only_lent = index.open_count_of(loan.node) == 1;
             (loan, tenant, if is_only_lent { index.unlinked_bytes_of(loan.node) } else { 0 })
@@ -107,7 +107,7 @@ impl Records {
 
     /// Lists a node's old record as deleted, after a copy has replaced it. A client may still have the old file open.
     pub(super) fn note_record_replaced_by_copy(&self, id: NodeId) {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let Ok(node) = index.get_mut(id) else { return };
         let loan = MaybeOpenDeletedRecord {
             handle: std::mem::take(&mut node.handle),

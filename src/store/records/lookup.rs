@@ -27,7 +27,7 @@ impl Records {
         loop {
             let Ok((tenant_epoch, place)) = self.tenant_epoch_and_record_path(id) else { return Ok(None) };
             let lock = self.keys.lock_unless_would_wait(&tenant_epoch, &place)?;
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             if index.linked(id).is_err() {
                 return Ok(None);
             }
@@ -43,7 +43,7 @@ impl Records {
         &self,
         id: NodeId,
     ) -> Result<(Arc<TenantEpoch>, RecordPath)> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let kind = index.linked(id)?.kind;
         let tenant_epoch = Arc::clone(&index.tenant_of(id)?.home);
         let key = index.key_of(id.slot())?;
@@ -55,41 +55,41 @@ impl Records {
     /// Finds the entry `name` of a directory, unless a removal hides it. Does not increase the node's reference
     /// count.
     pub(crate) fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.child(parent, name).filter(|id| !index.is_hidden_by_removal(*id))
     }
 
     /// A node's parent directory and name; for an unlinked node, the last ones that it had.
     pub(crate) fn last_parent_and_name(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let node = index.get(id)?;
         Ok((index.parent_of(node), node.name.clone()))
     }
 
     /// Returns whether a node, linked or not, is a directory.
     pub(crate) fn is_directory(&self, id: NodeId) -> bool {
-        self.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::Directory)
+        self.base.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::Directory)
     }
 
     pub(crate) fn is_regular_file(&self, id: NodeId) -> bool {
-        self.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::File)
+        self.base.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::File)
     }
 
     /// Returns whether a node is the top directory of a tenant.
     pub(crate) fn is_tenant_dir(&self, id: NodeId) -> bool {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.get(id).is_ok() && index.is_tenant_dir(id.slot())
     }
 
     /// Returns whether a node is a directory without a record.
     pub(crate) fn is_directory_without_record(&self, id: NodeId) -> bool {
-        self.index.lock().dir(id).is_ok_and(|dir| !dir.recorded)
+        self.base.index.lock().dir(id).is_ok_and(|dir| !dir.recorded)
     }
 
     /// Fails if `name` in `parent` would make a key that is too long for a record.
     pub(in crate::store) fn refuse_long_key(&self, index: &Index, parent: NodeId, name: &[u8]) -> Result<()> {
         let bytes = index.key_bytes(parent.slot(), name);
-        let longest = self.disk.max_key_bytes(&index.tenant_of(parent)?.home.tenant);
+        let longest = self.base.disk.max_key_bytes(&index.tenant_of(parent)?.home.tenant);
         if bytes <= longest {
             return Ok(());
         }
@@ -102,35 +102,35 @@ impl Records {
         if let Scope::Tenant(tenant) = scope {
             return self.tenant_epoch(tenant).into_iter().collect();
         }
-        self.index.lock().tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect()
+        self.base.index.lock().tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect()
     }
 
     /// Returns whether the record at `place` was synced by a program, so that a power loss must leave its key a value.
     pub(in crate::store) fn is_synced(&self, home: &TenantEpoch, place: &RecordPath) -> Result<bool> {
         let file = home.dir.open_file(place.current_location_during_rename(home).path(), false)?;
-        file.map_or(Ok(false), |file| self.horizon.was_synced_by_program(&file))
+        file.map_or(Ok(false), |file| self.base.horizon.was_synced_by_program(&file))
     }
 
     /// Returns whether a node is pinned, or belongs to a tenant that never evicts.
     pub(in crate::store) fn is_kept(&self, id: NodeId) -> bool {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.is_never_evicted(id) || index.is_pinned_for_ever(id)
     }
 
     /// Returns whether a node's tenant is atomic and never evicts, so that a close must make its value durable.
     pub(crate) fn keeps_closed_values(&self, id: NodeId) -> bool {
-        self.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.never_evicts() && !tenant.is_plain())
+        self.base.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.never_evicts() && !tenant.is_plain())
     }
 
     /// Returns whether a linked node is pinned against eviction with no deadline.
     pub(crate) fn is_pinned(&self, id: NodeId) -> bool {
-        self.index.lock().is_pinned_for_ever(id)
+        self.base.index.lock().is_pinned_for_ever(id)
     }
 
     /// Finds the node of a key: a value, or the directory with that path.
     pub(in crate::store) fn find_key(&self, tenant: &Tenant, key: &Key) -> Result<Option<NodeId>> {
         let tenant_epoch = self.tenant_epoch(tenant)?;
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let entry = &index.tenants[tenant_epoch.number as usize];
         let pathless = index.entry(entry.unspelled.slot(), key.as_bytes());
         Ok(pathless.or_else(|| index.entry_at_path(entry.node, key)))
@@ -138,7 +138,7 @@ impl Records {
 
     /// Finds the node that has the key and kind of `place`; [`NOWHERE`] if there is none.
     pub(in crate::store) fn node_at(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> NodeId {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let Some(tenant) = index.tenants.get(tenant_epoch.number as usize) else { return NOWHERE };
         let at_path = index.entry_at_path(tenant.node, &place.key);
         let found = [at_path, index.entry(tenant.unspelled.slot(), place.key.as_bytes())];
@@ -148,7 +148,7 @@ impl Records {
 
     /// The current epoch of a tenant. Fails if there is no such tenant.
     pub(crate) fn tenant_epoch(&self, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let node = index.child(ROOT, tenant.as_str().as_bytes());
         let node = node.ok_or_else(|| unknown_tenant_error(tenant))?;
         Ok(Arc::clone(&index.tenant_of(node)?.home))
@@ -156,13 +156,13 @@ impl Records {
 
     /// The current epoch of the tenant that a node belongs to.
     pub(crate) fn tenant_epoch_of(&self, id: NodeId) -> Result<Arc<TenantEpoch>> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         Ok(Arc::clone(&index.tenant_of(id)?.home))
     }
 
     /// Returns whether a linked value is served from the attached legacy directory, and not from a record of the store.
     pub(crate) fn is_in_legacy_directory(&self, id: NodeId) -> bool {
-        self.attached_legacy_dir().is_some() && self.index.lock().is_served_from_legacy_dir(id)
+        self.attached_legacy_dir().is_some() && self.base.index.lock().is_served_from_legacy_dir(id)
     }
 
     /// Returns whether `old`, a node that is about to be replaced, exists and has its record in the store rather than in
@@ -174,13 +174,13 @@ impl Records {
     /// Removes a node from its directory in the index, because its record is gone. Also tells the mount to
     /// invalidate the kernel's cached entry.
     pub(in crate::store) fn unlink_node_of_missing_record(&self, id: NodeId) {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let Ok(node) = index.linked(id) else { return };
         let parent = index.id_of(node.parent);
         let name = node.name.clone();
         _ = index.unlink(id, os::Timespec::now());
         drop(index);
-        self.events.send_entry_gone(parent, &name, id);
+        self.base.events.send_entry_gone(parent, &name, id);
     }
 
     /// The tenants that exist.

@@ -19,7 +19,7 @@ impl Records {
         let is_gone = |index: &Index| index.linked(id).is_err() || index.is_hidden_by_removal(id);
         let _lease = match tenant_epoch.fence.enter(tenant_epoch.epoch) {
             // A removal deletes the value anyway.
-            Err(_) if is_gone(&self.index.lock()) => return Ok(()),
+            Err(_) if is_gone(&self.base.index.lock()) => return Ok(()),
             lease => lease?,
         };
         let Some(locked) = self.lock_key(id)?.filter(|_| !self.is_in_legacy_directory(id)) else {
@@ -30,10 +30,10 @@ impl Records {
         else {
             return Ok(());
         };
-        if !self.horizon.check_for_writeback_damage(id.0, &file, &attr)? {
+        if !self.base.horizon.check_for_writeback_damage(id.0, &file, &attr)? {
             return Ok(());
         }
-        let outcome = if record.pinned || self.index.lock().is_never_evicted(id) {
+        let outcome = if record.pinned || self.base.index.lock().is_never_evicted(id) {
             self.delete_legacy_copy_before_change(&tenant_epoch, &locked.place.key)?;
             self.delete_rename_leftover_record(&tenant_epoch, &locked.place)?;
             self.quarantine_key(&tenant_epoch, &locked.place, WRITE_ERROR_QUARANTINE_REASON)?;
@@ -42,8 +42,8 @@ impl Records {
             self.delete_legacy_copy_and_record(&locked)?.outcome.map(drop)
         };
         self.unlink_node_of_missing_record(id);
-        self.disk.health().forget_damaged(id.0);
-        self.disk.health().count_lost_value();
+        self.base.disk.health().forget_damaged(id.0);
+        self.base.disk.health().count_lost_value();
         outcome
     }
 }

@@ -27,14 +27,7 @@ use std::time::Duration;
 
 use crate::os::{Handles, Pace, Timespec};
 use crate::store::base::Base;
-use crate::store::counters::Counters;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::mooncake::attached::AttachedMooncakeDir;
-use crate::store::report::errors::BackgroundErrorLog;
-use crate::store::report::events::StoreEventChannels;
-use crate::store::root::store_root::StoreRoot;
 use key_locks::{KeyLocks, ShardLocks};
 
 /// An open that takes less than this was served from memory: even a fast SSD needs longer for one read.
@@ -50,21 +43,14 @@ pub(crate) struct Records {
     /// The time of the checkpoint. Records that have not changed since then need no validation.
     stopped_at: Timespec,
     attached: Option<AttachedMooncakeDir>,
-    disk: Arc<Disk>,
-    horizon: Arc<LastSyncTracker>,
-    index: Arc<CheckedIndexLock>,
-    events: Arc<StoreEventChannels>,
-    errors: Arc<BackgroundErrorLog>,
-    counters: Arc<Counters>,
-    /// Keeps the store locked for as long as a thread can change a record. It is dropped last.
-    _root: Arc<StoreRoot>,
+    base: Arc<Base>,
 }
 
-tables!(Records { keys, shards, attached } except { disk, horizon, index, errors, _root });
+tables!(Records { keys, shards, attached } except { base });
 
 impl Records {
     /// Creates the component. `stopped_at` is the time at which the last daemon wrote the checkpoint.
-    pub(super) fn new(base: &Base, stopped_at: Timespec, attached: Option<AttachedMooncakeDir>) -> Self {
+    pub(super) fn new(base: &Arc<Base>, stopped_at: Timespec, attached: Option<AttachedMooncakeDir>) -> Self {
         Records {
             keys: KeyLocks::default(),
             shards: ShardLocks::default(),
@@ -72,13 +58,7 @@ impl Records {
             pace: Pace::new(MAX_OPEN_DURATION_WITHOUT_DISK_IO),
             stopped_at,
             attached,
-            disk: Arc::clone(&base.disk),
-            horizon: Arc::clone(&base.horizon),
-            index: Arc::clone(&base.index),
-            events: Arc::clone(&base.events),
-            errors: Arc::clone(&base.errors),
-            counters: Arc::clone(&base.counters),
-            _root: Arc::clone(&base.root),
+            base: Arc::clone(base),
         }
     }
 

@@ -62,13 +62,15 @@ impl Records {
         let may_lack_parts = !in_dir_rename
             && old.kind == RecordKind::File
             && is_temporary_name(name)
-            && !self.disk.syncs_every_change();
-        if may_lack_parts && (record.synced || self.horizon.predicts_sync_before_publishing(os::born(&file)?))
+            && !self.base.disk.syncs_every_change();
+        if may_lack_parts
+            && (record.synced || self.base.horizon.predicts_sync_before_publishing(os::born(&file)?))
         {
             crate::at_once::require_blocking_allowed("a sync")?;
-            self.horizon.sync_record_or_mark_damaged(id.0, &file, |file| os::write_out(file))?;
+            self.base.horizon.sync_record_or_mark_damaged(id.0, &file, |file| os::write_out(file))?;
         }
         let from = self
+            .base
             .disk
             .open_shard_dir(tenant_epoch, old.digest)?
             .ok_or_else(|| key_not_found_error(&old.key))?;
@@ -76,9 +78,9 @@ impl Records {
         (record.key, record.origin, record.epoch) =
             (new.key.clone(), Some(old.key.clone()), tenant_epoch.epoch);
         step!("rename.metadata");
-        let written = self.disk.write_record_xattr(&file, &record);
+        let written = self.base.disk.write_record_xattr(&file, &record);
         if written.as_ref().is_err_and(|e| matches!(e.kind(), Kind::NameTooLong | Kind::AttributesFull)) {
-            if self.index.lock().get(id).is_ok_and(|node| node.writers > 0) {
+            if self.base.index.lock().get(id).is_ok_and(|node| node.writers > 0) {
                 // This record can be renamed only by copying it. But a writer has it open, and the copy would miss that
                 // writer's later writes.
                 return Err(Error::new(
@@ -120,9 +122,9 @@ impl Records {
             Ok(blocks) => blocks,
             Err(e) => {
                 let blocks = os::stat(&file)
-                    .inspect_err(|_| self.index.lock().remeasure_later_after_error(id))?
+                    .inspect_err(|_| self.base.index.lock().remeasure_later_after_error(id))?
                     .blocks;
-                let mut index = self.index.lock();
+                let mut index = self.base.index.lock();
                 if index.linked(id).is_ok() {
                     index.set_record_blocks(id, blocks)?;
                 }
@@ -135,9 +137,9 @@ impl Records {
         let is_inside = in_dir_rename
             && tenant_epoch.relocation.current_rename_step().is_some_and(|current| current.from != old.key);
         if is_inside || blocks > before.blocks {
-            match self.disk.remove_old_key_from_record(&file, &record) {
+            match self.base.disk.remove_old_key_from_record(&file, &record) {
                 Some(left) => blocks = left,
-                None => self.index.lock().remeasure_later_after_error(id),
+                None => self.base.index.lock().remeasure_later_after_error(id),
             }
         }
         if let Ok(attr) = os::stat(&file) {
@@ -145,7 +147,7 @@ impl Records {
         }
         let synced = (|| {
             step!("rename.moved");
-            if self.disk.syncs_every_change() && !in_dir_rename {
+            if self.base.disk.syncs_every_change() && !in_dir_rename {
                 os::sync_file(&file)?;
                 to.sync()?;
                 from.sync()?;
@@ -170,28 +172,28 @@ impl Records {
         debug_assert!(new.key.as_bytes().len() < MAX_XATTR_BYTES);
         let attr = os::stat(file)?;
         // Do not copy a value that a write error may have damaged. The copy would postdate the error, and seem intact.
-        if self.horizon.check_for_writeback_damage(id.0, file, &attr)? {
+        if self.base.horizon.check_for_writeback_damage(id.0, file, &attr)? {
             return Err(Error::no_key());
         }
-        let (to, blocks) = self.disk.with_staging_name(new.digest, |name| {
-            let copy = self.disk.staging().create_file(name, attr.mode)?;
+        let (to, blocks) = self.base.disk.with_staging_name(new.digest, |name| {
+            let copy = self.base.disk.staging().create_file(name, attr.mode)?;
             os::copy_with_holes(file, &copy, attr.size_bytes)?;
             copy_attributes(file, &copy)?;
-            self.disk.write_record_xattr(&copy, &record)?;
+            self.base.disk.write_record_xattr(&copy, &record)?;
             os::chown(&copy, Some(attr.uid), Some(attr.gid))?;
             os::chmod(&copy, attr.mode)?;
             os::set_times(&copy, os::SetTime::At(attr.atime), os::SetTime::At(attr.mtime))?;
-            if self.horizon.must_sync_before_publishing(&copy)? {
+            if self.base.horizon.must_sync_before_publishing(&copy)? {
                 os::sync_file(&copy)?;
             }
             let to = self.ensure_shard(tenant_epoch, new.digest)?;
             let Attr { blocks, ino, .. } = os::stat(&copy)?;
             let known = self.has_record_in_store(target) || new.digest == old.digest;
-            let source = RenameSourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
+            let source = RenameSourceFile { dir: self.base.disk.staging(), name, inode: ino, digest: None };
             self.rename_into_shard(source, tenant_epoch, new, &to, known)?;
             Ok((to, blocks))
         })?;
-        let synced = if self.disk.syncs_every_change() { to.sync() } else { Ok(()) };
+        let synced = if self.base.disk.syncs_every_change() { to.sync() } else { Ok(()) };
         let (delete_error, synced) = match self.delete_record(tenant_epoch, old) {
             Ok(deleted) => (None, synced.and(deleted.outcome)),
             Err(e) => (Some(e), synced),

@@ -31,8 +31,8 @@ impl Records {
         digest: Digest,
     ) -> Result<Arc<Dir>> {
         let number = tenant_epoch.shards.of(digest);
-        if let Some(dir) = self.disk.open_shard_dir(tenant_epoch, digest)?
-            && (!self.disk.syncs_every_change() || tenant_epoch.durable_shards.lock().contains(&number))
+        if let Some(dir) = self.base.disk.open_shard_dir(tenant_epoch, digest)?
+            && (!self.base.disk.syncs_every_change() || tenant_epoch.durable_shards.lock().contains(&number))
         {
             return Ok(dir);
         }
@@ -45,7 +45,7 @@ impl Records {
             made => made?,
         };
         let dir = upper_dir.ensure_dir(lower, 0o700)?;
-        if self.disk.syncs_every_change() {
+        if self.base.disk.syncs_every_change() {
             tenant_epoch.dir.sync()?;
             upper_dir.sync()?;
             tenant_epoch.durable_shards.lock().insert(number);
@@ -62,8 +62,9 @@ impl Records {
         digest: Digest,
         old: Option<NodeId>,
     ) -> Result<Arc<Dir>> {
-        let cached = (old.is_none() && !self.disk.syncs_every_change())
-            .then(|| self.disk.open_shard_dir_cache().get_even_if_deleted(ShardId::of(tenant_epoch, digest)));
+        let cached = (old.is_none() && !self.base.disk.syncs_every_change()).then(|| {
+            self.base.disk.open_shard_dir_cache().get_even_if_deleted(ShardId::of(tenant_epoch, digest))
+        });
         cached.flatten().map_or_else(|| self.ensure_shard(tenant_epoch, digest), Ok)
     }
 
@@ -107,7 +108,7 @@ impl Records {
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
     ) -> Result<()> {
-        let Some(shard) = self.disk.open_shard_dir(tenant_epoch, place.digest)? else { return Ok(()) };
+        let Some(shard) = self.base.disk.open_shard_dir(tenant_epoch, place.digest)? else { return Ok(()) };
         let _shard = self.shards.lock(tenant_epoch, [place.digest; 2]);
         shard.stat(place.digest.to_string()).map(drop)
     }
@@ -122,18 +123,24 @@ impl Records {
         if shard.stat(&canonical)?.is_some_and(|a| a.is_dir()) {
             // rename(2) cannot replace a directory by a file. Quarantine it, like any foreign entry at a
             // record's path.
-            let name = format!("{}.{canonical}.{}", tenant_epoch.tenant, self.disk.next_file_name_serial());
+            let name =
+                format!("{}.{canonical}.{}", tenant_epoch.tenant, self.base.disk.next_file_name_serial());
             log::warn!(
                 "a directory was where the record of {} belongs; moved to .quarantine/{name}",
                 place.key
             );
-            return self.disk.move_to_quarantine(shard, canonical.as_bytes(), &name, RenameHow::NoReplace);
+            return self.base.disk.move_to_quarantine(
+                shard,
+                canonical.as_bytes(),
+                &name,
+                RenameHow::NoReplace,
+            );
         }
         let Ok(Some(file)) = tenant_epoch.dir.open_file(place.path(), false) else { return Ok(()) };
         if let (RecordLookup::Record(_, _, record), Some(key)) = judge(file, tenant_epoch, place.digest)?
             && key != place.key
             && let Some(id) = self.find_key(&tenant_epoch.tenant, &key)?
-            && self.index.lock().linked(id).is_ok_and(|n| n.kind == record.kind)
+            && self.base.index.lock().linked(id).is_ok_and(|n| n.kind == record.kind)
         {
             log::warn!(
                 "the keys {key} and {} of tenant {} have the same digest; the first is a miss now",
@@ -165,7 +172,7 @@ impl Records {
         match self.open_record(tenant_epoch, place, false)? {
             RecordLookup::Record(_, attr, _) => {
                 let digest = place.current_location_during_rename(tenant_epoch).digest;
-                if let Some(shard) = self.disk.open_shard_dir(tenant_epoch, digest)? {
+                if let Some(shard) = self.base.disk.open_shard_dir(tenant_epoch, digest)? {
                     return self.unlink_record(tenant_epoch, &shard, digest, &attr);
                 }
             }
@@ -184,9 +191,9 @@ impl Records {
         let digest = place.current_location_during_rename(tenant_epoch).digest;
         let _shard = self.shards.lock(tenant_epoch, [digest; 2]);
         if let Some(shard) =
-            self.disk.open_shard_dir_cache().get_even_if_deleted(ShardId::of(tenant_epoch, digest))
+            self.base.disk.open_shard_dir_cache().get_even_if_deleted(ShardId::of(tenant_epoch, digest))
             && let Some((attr, _kept_open)) = shard.stat_and_open_o_path(digest.to_string())?
-            && self.index.lock().linked(id).is_ok_and(|node| node.stamp == FileChangeHash::of(&attr))
+            && self.base.index.lock().linked(id).is_ok_and(|node| node.stamp == FileChangeHash::of(&attr))
         {
             return self.unlink_record(tenant_epoch, &shard, digest, &attr);
         }
@@ -203,19 +210,19 @@ impl Records {
         if shard.unlink(digest.to_string())? {
             self.note_record_ended(tenant_epoch, digest, attr.ino);
         }
-        let synced = if self.disk.syncs_every_change() { shard.sync() } else { Ok(()) };
+        let synced = if self.base.disk.syncs_every_change() { shard.sync() } else { Ok(()) };
         Ok(AppliedDiskChange { outcome: synced.map(|()| Some(attr.mtime)) })
     }
 
     /// Notes that the file `inode` is no longer the record of `digest`.
     pub(in crate::store) fn note_record_ended(&self, tenant_epoch: &TenantEpoch, digest: Digest, inode: u64) {
         tenant_epoch.known.subtract_record(digest, inode);
-        self.horizon.note_ended_record(digest, inode);
+        self.base.horizon.note_ended_record(digest, inode);
     }
 
     /// Whether a change that is not on the disk yet could be undone while the mount lives.
     pub(in crate::store) fn may_lose_changes_with_drive(&self) -> bool {
-        self.horizon.may_lose_changes_with_drive()
+        self.base.horizon.may_lose_changes_with_drive()
     }
 
     /// Syncs the directory that holds a key's record.
@@ -224,7 +231,7 @@ impl Records {
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
     ) -> Result<()> {
-        self.disk.open_shard_dir(tenant_epoch, place.digest)?.map_or(Ok(()), |shard| shard.sync())
+        self.base.disk.open_shard_dir(tenant_epoch, place.digest)?.map_or(Ok(()), |shard| shard.sync())
     }
 
     /// If the replaced value was in a directory other than `parent`, tells the mount to invalidate the kernel's cached
@@ -238,7 +245,7 @@ impl Records {
             && let Ok((at, name)) = self.last_parent_and_name(old)
             && at != parent
         {
-            self.events.send_entry_gone(at, &name, old);
+            self.base.events.send_entry_gone(at, &name, old);
         }
     }
 }

@@ -62,19 +62,19 @@ impl Records {
         without_room: FullQuarantineAction,
     ) -> Result<bool> {
         let path = tenant_epoch.shards.canonical_path(&tenant_epoch.tenant, tenant_epoch.epoch, digest);
-        let Some(shard) = self.disk.open_shard_dir(tenant_epoch, digest)? else { return Ok(true) };
+        let Some(shard) = self.base.disk.open_shard_dir(tenant_epoch, digest)? else { return Ok(true) };
         let Some(attr) = shard.stat(digest.to_string())? else { return Ok(true) };
         if !attr.is_file() {
             log::warn!("{path} is not a regular file; it is left where it is and not served");
             return Ok(true);
         }
-        self.disk.recreate_deleted_directories()?;
-        let name = format!("{}.{digest}.{}", tenant_epoch.tenant, self.disk.next_file_name_serial());
+        self.base.disk.recreate_deleted_directories()?;
+        let name = format!("{}.{digest}.{}", tenant_epoch.tenant, self.base.disk.next_file_name_serial());
         if self.move_to_quarantine_if_room(&shard, digest, &name)? {
             if why == WRONG_DIGEST_REASON {
                 // The file was stored under the wrong name. The key that it really belongs to could still open it
                 // by file handle, so forget that handle.
-                let aside = self.disk.quarantine().open_file(&name, false)?;
+                let aside = self.base.disk.quarantine().open_file(&name, false)?;
                 aside.iter().for_each(|file| self.clear_file_handle_from_nodes(file));
             }
             log::warn!("{path}: {why}; moved to data/{}/{name}", layout::QUARANTINE);
@@ -85,7 +85,7 @@ impl Records {
             return Ok(false);
         }
         tenant_epoch.known.subtract_record(digest, attr.ino);
-        for counters in [&*self.counters, &*tenant_epoch.counters] {
+        for counters in [&*self.base.counters, &*tenant_epoch.counters] {
             counters.quarantined.fetch_add(1, Ordering::Relaxed);
         }
         Ok(true)
@@ -93,10 +93,15 @@ impl Records {
 
     /// Returns false if the quarantine has reached its limit, or cannot grow on a full disk.
     fn move_to_quarantine_if_room(&self, shard: &Dir, digest: Digest, name: &str) -> Result<bool> {
-        if self.disk.is_quarantine_full()? {
+        if self.base.disk.is_quarantine_full()? {
             return Ok(false);
         }
-        match self.disk.move_to_quarantine(shard, digest.to_string().as_bytes(), name, RenameHow::Replace) {
+        match self.base.disk.move_to_quarantine(
+            shard,
+            digest.to_string().as_bytes(),
+            name,
+            RenameHow::Replace,
+        ) {
             Err(e) if e.is_full_disk() => Ok(false),
             renamed => renamed.map(|()| true),
         }

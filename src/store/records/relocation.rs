@@ -36,15 +36,19 @@ impl Records {
         if let Some(e) = delete_error {
             // The record was copied but the original cannot be deleted, so delete the copy instead. The copy counts
             // as usage until it is deleted.
-            let is_linked =
-                self.index.lock().charge_for_obsolete_record(id, place, &new.key, blocks.unwrap_or(0))?;
+            let is_linked = self.base.index.lock().charge_for_obsolete_record(
+                id,
+                place,
+                &new.key,
+                blocks.unwrap_or(0),
+            )?;
             let deleted = match is_linked {
                 true => self.delete_rename_leftover_record(tenant_epoch, place),
                 false => self.delete_record(tenant_epoch, &new).and_then(|applied| applied.outcome),
             };
             return deleted.and(Err(e));
         }
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         tenant_epoch.relocation.mark_record_moved(place.digest);
         match blocks.filter(|_| index.linked(id).is_ok()) {
             Some(blocks) => index.set_blocks(id, blocks),
@@ -67,7 +71,7 @@ impl Records {
         let deleted =
             self.delete_record(tenant_epoch, &place.under_stored_key(tenant_epoch, key, place.kind))?;
         let id = self.node_at(tenant_epoch, place);
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         tenant_epoch.relocation.set_obsolete_record_at_target(place.digest, None);
         let own = index.linked(id)?.blocks.saturating_sub(blocks);
         index.set_blocks(id, own).and(deleted.outcome)
@@ -87,14 +91,14 @@ impl Records {
         // Enter the tenant's fence, so that the rename attribute cannot be written after a removal has cleared the epoch
         // directory.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        if self.disk.syncs_every_change() {
-            self.disk.data_dir().sync_filesystem()?;
+        if self.base.disk.syncs_every_change() {
+            self.base.disk.data_dir().sync_filesystem()?;
         }
         let _key = self.keys.exclude_directory_renames(tenant_epoch);
         if tenant_epoch.relocation.rename_with_current_step_done().as_ref() == Some(&rename) {
             step!("rename.followed");
-            self.disk.store_pending_rename(tenant_epoch, &rename)?;
-            if self.disk.syncs_every_change() {
+            self.base.disk.store_pending_rename(tenant_epoch, &rename)?;
+            if self.base.disk.syncs_every_change() {
                 // The rename's saved progress must be durable before other records take the keys that this step freed.
                 tenant_epoch.dir.sync()?;
             }

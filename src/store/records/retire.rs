@@ -42,9 +42,9 @@ impl Records {
     pub(in crate::store) fn protect_from_eviction(&self, node: Option<NodeId>) -> EvictionExclusionGuard<'_> {
         let node = node.filter(|_| self.attached_legacy_dir().is_some());
         if let Some(node) = node {
-            self.index.lock().begin_legacy_replacement(node);
+            self.base.index.lock().begin_legacy_replacement(node);
         }
-        EvictionExclusionGuard { index: &self.index, node }
+        EvictionExclusionGuard { index: &self.base.index, node }
     }
 
     /// Deletes a legacy file, unless another file has replaced it since it was found. In the result, `outcome` is `Ok`
@@ -100,7 +100,7 @@ impl Records {
         let gone = dir.unlink(name)?;
         step!("retire.unlinked");
         Ok(AppliedDiskChange {
-            outcome: if self.disk.syncs_every_change() { dir.sync().map(|()| gone) } else { Ok(gone) },
+            outcome: if self.base.disk.syncs_every_change() { dir.sync().map(|()| gone) } else { Ok(gone) },
         })
     }
 
@@ -122,7 +122,9 @@ impl Records {
                 files.extend(attached.tree.open_record(layout, storage_key)?.map(|(_, found)| found));
             }
         }
-        self.horizon.note_ended_record(Digest::of(tenant, key.as_bytes(), RecordKind::File), ATTACHED_INODE);
+        self.base
+            .horizon
+            .note_ended_record(Digest::of(tenant, key.as_bytes(), RecordKind::File), ATTACHED_INODE);
         let mut finished = Ok(());
         for found in &files {
             finished?;
@@ -142,7 +144,7 @@ impl Records {
                 "cannot yet delete the older legacy copy of {key} of tenant {}: {e}",
                 tenant_epoch.tenant
             );
-            self.errors.note_private_error(format!("cannot yet delete an older legacy copy: {e}"));
+            self.base.errors.note_private_error(format!("cannot yet delete an older legacy copy: {e}"));
         }
     }
 
@@ -155,12 +157,12 @@ impl Records {
     ) -> Result<()> {
         let Some(attached) = self.attached_legacy_dir() else { return Ok(()) };
         attached.carry_out_deferred_deletion(&tenant_epoch.tenant, key)?;
-        if !self.index.lock().has_outdated_legacy_files(tenant_epoch.number, key) {
+        if !self.base.index.lock().has_outdated_legacy_files(tenant_epoch.number, key) {
             return Ok(());
         }
         step!("retire.begin");
         self.unlink_legacy_files_of_key(&tenant_epoch.tenant, key)?;
-        self.index.lock().forget_outdated_legacy_files(tenant_epoch.number, key);
+        self.base.index.lock().forget_outdated_legacy_files(tenant_epoch.number, key);
         Ok(())
     }
 
@@ -178,7 +180,7 @@ impl Records {
         self.delete_rename_leftover_record(tenant_epoch, place)?;
         match self.attached_legacy_dir().filter(|_| self.is_in_legacy_directory(id)) {
             Some(attached) if attached.defer_deletion_of_evicted(&tenant_epoch.tenant, &place.key)? => {
-                self.horizon.note_ended_record(place.digest, ATTACHED_INODE);
+                self.base.horizon.note_ended_record(place.digest, ATTACHED_INODE);
                 Ok(AppliedDiskChange { outcome: Ok(None) })
             }
             Some(_) => {
@@ -191,7 +193,7 @@ impl Records {
     /// Begins to batch this thread's deletions of evicted values from legacy buckets (files of many values).
     pub(in crate::store) fn begin_legacy_eviction_batch(&self) -> LegacyBucketEvictionBatch<'_> {
         let attached = self.attached_legacy_dir().filter(|attached| attached.deferred.begin_eviction_batch());
-        LegacyBucketEvictionBatch(attached.map(|attached| (&*self.errors, attached)))
+        LegacyBucketEvictionBatch(attached.map(|attached| (&*self.base.errors, attached)))
     }
 
     /// Carries out the deferred deletions of evicted values from legacy buckets (files of many values). Call it

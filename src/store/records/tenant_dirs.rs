@@ -12,12 +12,12 @@ impl Records {
     /// Opens the directory of a tenant. If another program has deleted the directory, recreates it durably with its
     /// attributes, so that a removal does not keep failing for lack of it.
     pub(in crate::store) fn ensure_tenant_dir(&self, tenant_epoch: &TenantEpoch) -> Result<Dir> {
-        if let Some(top) = self.disk.tenants_dir().open_dir_if_any(tenant_epoch.tenant.as_str())? {
+        if let Some(top) = self.base.disk.tenants_dir().open_dir_if_any(tenant_epoch.tenant.as_str())? {
             return Ok(top);
         }
         crate::at_once::require_blocking_allowed("a sync")?;
         let (attr, limits) = {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             let tenant = &index.tenants[tenant_epoch.number as usize];
             (index.dir(tenant.node)?.attr, TenantLimits::of(tenant))
         };
@@ -25,13 +25,13 @@ impl Records {
             "the directory of tenant {} was missing from the store; it has been recreated empty",
             tenant_epoch.tenant
         );
-        let top = self.disk.retry_after_recreating_directories(|| {
-            self.disk.tenants_dir().ensure_dir(tenant_epoch.tenant.as_str(), attr.mode | 0o700)
+        let top = self.base.disk.retry_after_recreating_directories(|| {
+            self.base.disk.tenants_dir().ensure_dir(tenant_epoch.tenant.as_str(), attr.mode | 0o700)
         })?;
-        self.disk.chown_unless_daemon_owned(&top, attr.uid, attr.gid)?;
+        self.base.disk.chown_unless_daemon_owned(&top, attr.uid, attr.gid)?;
         set_root_or_tenant_dir_mode(&top, attr.mode)?;
         limits.write(&top, &TenantLimits::default())?;
-        self.disk.tenants_dir().sync()?;
+        self.base.disk.tenants_dir().sync()?;
         Ok(top)
     }
 
@@ -56,7 +56,7 @@ impl Records {
             return Ok(());
         }
         top.ensure_dir(epoch, 0o700)?;
-        if self.disk.syncs_every_change() {
+        if self.base.disk.syncs_every_change() {
             top.sync()?;
         }
         log::warn!(

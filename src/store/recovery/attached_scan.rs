@@ -122,21 +122,21 @@ impl Recovery {
     pub(in crate::store) fn count_usage_of_unindexed_files(&self, found: LegacyDirScanResult) -> Result<()> {
         let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
         for (number, usage) in found.hidden {
-            self.index.lock().count_hidden(number, usage);
+            self.base.index.lock().count_hidden(number, usage);
         }
         for duplicate in found.duplicates {
             let tenant_epoch = self.records.tenant_epoch(&duplicate.tenant)?;
             let bytes = duplicate.attr.blocks * 512;
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             if tenant_epoch.fence.closed_towards().is_some() {
                 index.count_hidden(tenant_epoch.number, Usage { bytes, keys: 0 });
             } else {
                 index.add_outdated_legacy_files(tenant_epoch.number, duplicate.key, bytes);
             }
         }
-        let inside = self.disk.data_dir().attr()?.dev;
+        let inside = self.base.disk.data_dir().attr()?.dev;
         let outside = attached.tree.fsdir().attr()?.dev;
-        self.index.lock().attached.is_on_other_filesystem = inside != outside;
+        self.base.index.lock().attached.is_on_other_filesystem = inside != outside;
         Ok(())
     }
 
@@ -148,7 +148,7 @@ impl Recovery {
             known => return known,
         }
         let attr = attached.tree.fsdir().attr()?;
-        let Owner { mode, uid, gid } = owner_of_copy(&self.disk, &attr);
+        let Owner { mode, uid, gid } = owner_of_copy(&self.base.disk, &attr);
         match self.tenants.make_tenant(tenant.as_str().as_bytes(), mode, uid, gid) {
             // Another scan thread created the tenant first.
             Err(e) if e.kind() == Kind::Exists => {}
@@ -177,7 +177,7 @@ impl Recovery {
     /// Returns the status of the Mooncake directory that is served in place, if there is one.
     pub(in crate::store) fn legacy_directory_status(&self) -> Option<AttachedStatus> {
         let attached = self.records.attached_legacy_dir()?;
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let served = index.attached.served;
         let shadows = index.attached.outdated_file_usage();
         Some(AttachedStatus {

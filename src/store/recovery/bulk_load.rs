@@ -149,7 +149,7 @@ impl Recovery {
     pub(in crate::store) fn fill_index(&self, mut batches: Vec<ScannedRecordBatch>) -> Result<()> {
         step!("recover.commit");
         memory::release_free_pages();
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         index.reserve(batches.iter().map(ScannedRecordBatch::len).sum());
         link_directories(&mut index, &mut batches)?;
         link_values(&mut index, batches)

@@ -12,10 +12,12 @@ impl Recovery {
     /// may be half a value, and the key becomes a miss unless it must be kept. The scan then finds the result.
     pub(super) fn finish_closed_value(&self, name: &[u8]) -> Result<()> {
         let is_closed = name.ends_with(CLOSED_SUFFIX.as_bytes());
-        if !self.run_state.was_last_stop_unclean() || !is_closed && !name.ends_with(HELD_SUFFIX.as_bytes()) {
+        if !self.base.run_state.was_last_stop_unclean()
+            || !is_closed && !name.ends_with(HELD_SUFFIX.as_bytes())
+        {
             return Ok(());
         }
-        let Some(file) = self.disk.staging().open_file(name, false)? else { return Ok(()) };
+        let Some(file) = self.base.disk.staging().open_file(name, false)? else { return Ok(()) };
         let Some(record) = record_of(&file) else { return Ok(()) };
         let current = self.records.tenant_epoch(&record.tenant).ok();
         let Some(tenant_epoch) = current.filter(|current| current.epoch == record.epoch) else {
@@ -23,12 +25,14 @@ impl Recovery {
         };
         let place = RecordPath::new(&tenant_epoch, record.key, record.kind);
         let shard = || self.records.ensure_shard(&tenant_epoch, place.digest);
-        let shard = self.disk.spare_blocks().release_and_retry_if_disk_full(shard)?;
+        let shard = self.base.disk.spare_blocks().release_and_retry_if_disk_full(shard)?;
         let file_name = place.digest.to_string();
         if is_closed && record.payload_bytes == os::stat(&file)?.size_bytes {
-            let rename = || self.disk.staging().rename(name, &shard, &file_name, RenameHow::Replace);
-            self.disk.spare_blocks().release_and_retry_if_disk_full(rename)?;
-        } else if !record.pinned && !self.index.lock().tenants[tenant_epoch.number as usize].never_evicts() {
+            let rename = || self.base.disk.staging().rename(name, &shard, &file_name, RenameHow::Replace);
+            self.base.disk.spare_blocks().release_and_retry_if_disk_full(rename)?;
+        } else if !record.pinned
+            && !self.base.index.lock().tenants[tenant_epoch.number as usize].never_evicts()
+        {
             shard.unlink(&file_name)?;
         }
         shard.sync()

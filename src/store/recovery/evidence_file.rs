@@ -40,7 +40,7 @@ impl Recovery {
             bytes.extend_from_slice(&tenant_epoch.epoch.0.to_le_bytes());
             tenant_epoch.known.encode(&mut bytes);
         }
-        write_root_file(&self.root.dir, layout::PROVEN, &bytes, true)
+        write_root_file(&self.base.root.dir, layout::PROVEN, &bytes, true)
     }
 
     /// Loads the checksums over each tenant's known records that the last stop saved. Without them, a tenant's next removal
@@ -48,7 +48,7 @@ impl Recovery {
     pub(in crate::store) fn load_ownership_checksums(&self) {
         let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         tenant_epochs.iter().for_each(|tenant_epoch| tenant_epoch.known.mark_unverified());
-        let Ok(Some(file)) = self.root.dir.open_file(layout::PROVEN, false) else { return };
+        let Ok(Some(file)) = self.base.root.dir.open_file(layout::PROVEN, false) else { return };
         let mut bytes = Vec::new();
         let read = std::io::Read::read_to_end(&mut &file, &mut bytes);
         let Some(mut found) = read.ok().and_then(|_| decode(&bytes)) else {

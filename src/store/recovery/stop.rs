@@ -67,7 +67,7 @@ impl Recovery {
     pub(crate) fn save_state_ahead_of_stop(&self) {
         let prepared = self.write_unsaved_directory_times().and_then(|()| self.save_eviction_order());
         self.is_prepared.store(prepared.is_ok(), Ordering::Relaxed);
-        if let Err(e) = prepared.and_then(|()| self.horizon.sync_filesystem_and_save_time()) {
+        if let Err(e) = prepared.and_then(|()| self.base.horizon.sync_filesystem_and_save_time()) {
             log::info!("cannot prepare the hand-over: {e}");
         }
     }
@@ -92,7 +92,7 @@ impl Recovery {
             fenced => fenced,
         });
         // Sync even if no checkpoint follows: after a clean stop, values are trusted without verification.
-        self.horizon.sync_filesystem_and_save_time()?;
+        self.base.horizon.sync_filesystem_and_save_time()?;
         let hands_over = self.hands_over.load(Ordering::Relaxed);
         let with_order = !(hands_over && self.is_prepared.load(Ordering::Relaxed));
         let stop = Uuid::new_v4().as_u128();
@@ -119,16 +119,16 @@ impl Recovery {
         let has_pending_renames =
             live.iter().any(|tenant| tenant.relocation.has_unfinished_directory_rename());
         CleanStopMark { stop, has_pending_renames, has_edits: !edits.is_empty() }
-            .set(self.disk.data_dir())?;
+            .set(self.base.disk.data_dir())?;
         step!("checkpoint.marked");
-        self.disk.data_dir().sync()
+        self.base.disk.data_dir().sync()
     }
 
     /// Writes directory times that changed only in memory to disk, where a scan finds them.
     fn write_unsaved_directory_times(&self) -> Result<()> {
         let step = LongStep::begin(LongStepKind::SavingDirectories);
         let is_dirty = |node: &Node| node.dir.as_ref().is_some_and(|dir| dir.dirty && dir.recorded);
-        let dirs: Vec<NodeId> = self.index.nodes_where(is_dirty).collect();
+        let dirs: Vec<NodeId> = self.base.index.nodes_where(is_dirty).collect();
         // Use many threads: each uncached record costs a read of a busy disk, and clients may be waiting for all of them.
         ParallelWalkSettings::for_disk_bound_jobs(dirs.len(), &AtomicBool::new(false)).for_each(
             &dirs,
@@ -142,23 +142,26 @@ impl Recovery {
 
     fn write_times_of_directory(&self, id: NodeId) -> Result<()> {
         stall!("checkpoint.times");
-        let times = self.index.lock().dir(id).map(|d| (d.attr.atime, d.attr.mtime));
+        let times = self.base.index.lock().dir(id).map(|d| (d.attr.atime, d.attr.mtime));
         let Ok((atime, mtime)) = times else { return Ok(()) };
         match self.set_times_on_disk(id, os::SetTime::At(atime), os::SetTime::At(mtime)) {
             // The directory is gone, or a removal has closed its tenant and will delete it.
-            Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) || self.index.lock().dir(id).is_err() => {
+            Err(e)
+                if matches!(e.kind(), Kind::Busy | Kind::Stale)
+                    || self.base.index.lock().dir(id).is_err() =>
+            {
                 return Ok(());
             }
             set => set?,
         }
-        if let Ok(dir) = self.index.lock().dir_mut(id) {
+        if let Ok(dir) = self.base.index.lock().dir_mut(id) {
             dir.dirty = (dir.attr.atime, dir.attr.mtime) != (atime, mtime);
         }
         Ok(())
     }
 
     fn set_times_on_disk(&self, dir: NodeId, atime: os::SetTime, mtime: os::SetTime) -> Result<()> {
-        if !self.index.lock().is_tenant_dir(dir.slot()) {
+        if !self.base.index.lock().is_tenant_dir(dir.slot()) {
             return os::set_times(&self.mover.open_or_create_directory_record(dir)?, atime, mtime);
         }
         self.records.tenant_epoch_of(dir)?.top.with(|top| os::set_times(top, atime, mtime))
@@ -178,12 +181,12 @@ impl Recovery {
         hands_over: bool,
     ) -> Result<()> {
         let head = self.checkpoint_header(stop);
-        let data = self.records.handle_of(self.disk.data_dir()).to_bytes();
-        let mut index = self.index.lock();
+        let data = self.records.handle_of(self.base.disk.data_dir()).to_bytes();
+        let mut index = self.base.index.lock();
         let plan = self.plan_checkpoint(&index, live, edits)?;
-        let mut order = with_order.then(|| order_file::create_order_file(&self.root.dir)).transpose()?;
+        let mut order = with_order.then(|| order_file::create_order_file(&self.base.root.dir)).transpose()?;
         // Skip the sync if the next daemon follows at once: it soon deletes the file, and a torn one fails its checksum.
-        let mut file = RootFileReplacement::create(&self.root.dir, layout::CHECKPOINT, !hands_over)?;
+        let mut file = RootFileReplacement::create(&self.base.root.dir, layout::CHECKPOINT, !hands_over)?;
         let step = LongStep::begin(LongStepKind::SavingCheckpoint);
         let mut sum = RunningChecksum::default();
         let mut write = |bytes: &[u8]| file.write(sum.update_and_pass_through(bytes));
@@ -233,7 +236,7 @@ impl Recovery {
             );
         }
         if self.lifetimes.has_had_retentions() {
-            super::retentions_file::write(&self.root.dir, stop, &retained, !hands_over)?;
+            super::retentions_file::write(&self.base.root.dir, stop, &retained, !hands_over)?;
         }
         step!("checkpoint.write");
         file.write(&sum.digest_bytes())?;
@@ -256,7 +259,7 @@ impl Recovery {
                 "a legacy directory is attached, which other programs may change",
             ));
         }
-        if self.run_state.checkpoint_invalid.load(Ordering::Relaxed) {
+        if self.base.run_state.checkpoint_invalid.load(Ordering::Relaxed) {
             return Err(no_checkpoint_error("an operation failed halfway"));
         }
         let trash_bytes = (!index.has_uncounted_trash).then_some(index.trash_bytes);

@@ -43,7 +43,7 @@ impl Removing {
     pub(super) fn delete_legacy_values_of_scope(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
         let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
         for tenant_epoch in self.records.tenant_epochs_in(scope) {
-            let _shadows = self.index.lock().hide_outdated_legacy_files(tenant_epoch.number);
+            let _shadows = self.base.index.lock().hide_outdated_legacy_files(tenant_epoch.number);
         }
         let visit = |entry| {
             let found = attached.valid_legacy_file_of(entry)?.filter(|f| scope.includes_tenant(&f.tenant));
@@ -55,7 +55,7 @@ impl Removing {
             // such values together.
             if found.layout.place().is_some() || self.records.unlink_legacy_file_in_walk(attached, &found)? {
                 deleted.fetch_add(1, Ordering::Relaxed);
-                self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
+                self.base.counters.removed_records.fetch_add(1, Ordering::Relaxed);
             }
             Ok(())
         };

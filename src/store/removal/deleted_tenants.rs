@@ -25,7 +25,7 @@ pub(crate) enum MinimumEpochAuthority {
 impl Removing {
     /// Drops deleted tenants from the ledger, except the newest ones or those that the minimum epoch does not cover yet.
     pub(crate) fn drop_ledger_rows_of_deleted_tenants(&self, owner: MinimumEpochAuthority) -> Result<()> {
-        let storage = &self.root.storage;
+        let storage = &self.base.root.storage;
         let mut deleted = storage.deleted_tenants(&self.tenants_in_use()?)?;
         let trash: BTreeSet<Tenant> = self.list_trash()?.into_iter().map(|trashed| trashed.tenant).collect();
         deleted.retain(|(tenant, _)| !trash.contains(tenant));
@@ -41,7 +41,7 @@ impl Removing {
         if deleted.is_empty() {
             return Ok(());
         }
-        self.disk.data_dir().sync_filesystem()?;
+        self.base.disk.data_dir().sync_filesystem()?;
         if owner == MinimumEpochAuthority::ThisStore {
             let _names = self.lock_tenants();
             storage.raise_epoch_baseline_for_dropped(&deleted, &self.tenants_in_use()?)?;
@@ -53,7 +53,7 @@ impl Removing {
             let _names = self.lock_tenants();
             let in_use = self.tenants_in_use()?;
             // A tenant may have been created and deleted again since the sync above.
-            self.disk.tenants_dir().sync()?;
+            self.base.disk.tenants_dir().sync()?;
             let gone = part.iter().map(|(tenant, _)| tenant).filter(|tenant| !in_use.contains(tenant));
             storage.drop_rows_of_deleted_tenants(&Vec::from_iter(gone))?;
         }
@@ -62,7 +62,7 @@ impl Removing {
 
     /// The tenants that are in the index or on the disk, or that a removal has closed.
     fn tenants_in_use(&self) -> Result<BTreeSet<Tenant>> {
-        let mut tenants = tenants_in(self.disk.tenants_dir())?;
+        let mut tenants = tenants_in(self.base.disk.tenants_dir())?;
         tenants.extend(
             self.records
                 .tenant_epochs_in(&Scope::Global)

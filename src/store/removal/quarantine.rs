@@ -46,14 +46,18 @@ fn owner_of_quarantined(file: &File) -> Option<Tenant> {
 impl Removing {
     fn list_quarantine(&self) -> Result<Vec<QuarantineEntry>> {
         let mut found = Vec::new();
-        for entry in self.disk.quarantine().entries()? {
+        for entry in self.base.disk.quarantine().entries()? {
             let Some((found_under, is_foreign)) = parse_quarantined_name(&entry.name) else { continue };
             let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
             let owner = if is_foreign || entry.kind != EntryType::File {
                 None
             } else {
-                let opened =
-                    self.disk.quarantine().open_file(&entry.name, false).map_err(|e| e.context(&path))?;
+                let opened = self
+                    .base
+                    .disk
+                    .quarantine()
+                    .open_file(&entry.name, false)
+                    .map_err(|e| e.context(&path))?;
                 let Some(file) = opened else { continue };
                 owner_of_quarantined(&file)
             };
@@ -69,9 +73,9 @@ impl Removing {
             match owner {
                 Some(owner) if scope.includes_tenant(&owner) => {
                     step!("removal.aside");
-                    if self.disk.quarantine().unlink(&name).map_err(|e| e.context(&path))? {
+                    if self.base.disk.quarantine().unlink(&name).map_err(|e| e.context(&path))? {
                         deleted.fetch_add(1, Ordering::Relaxed);
-                        self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
+                        self.base.counters.removed_records.fetch_add(1, Ordering::Relaxed);
                     }
                 }
                 None if scope.includes_tenant(&found_under) => {
@@ -99,7 +103,7 @@ impl Removing {
     fn report_kept_file_of_unknown_owner(&self, path: &str, tenant: &Tenant) {
         let left = format!("{path} is left in place: it is not proven to be a record of tenant {tenant}");
         log::warn!("{left}");
-        self.errors.note_private_error(left);
+        self.base.errors.note_private_error(left);
     }
 
     /// Moves a foreign file that is in a removal's way to the quarantine, and reports it.
@@ -112,7 +116,7 @@ impl Removing {
         why: &str,
     ) -> Result<()> {
         let path = format!("{at}/{}", name.escape_ascii());
-        if self.disk.is_quarantine_full()? {
+        if self.base.disk.is_quarantine_full()? {
             return Err(Error::new(
                 Kind::NotEmpty,
                 format!(
@@ -122,8 +126,8 @@ impl Removing {
             ));
         }
         step!("removal.stranger");
-        let kept = format!("{tenant}.stranger.{}", self.disk.next_file_name_serial());
-        match self.disk.move_to_quarantine(dir, name, &kept, RenameHow::NoReplace) {
+        let kept = format!("{tenant}.stranger.{}", self.base.disk.next_file_name_serial());
+        match self.base.disk.move_to_quarantine(dir, name, &kept, RenameHow::NoReplace) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(()),
             done => done.map_err(|e| e.context(&path))?,
         }

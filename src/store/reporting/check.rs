@@ -44,8 +44,8 @@ impl StatusReporter {
     /// # Errors
     /// If the disk has failed or cannot read a record. That says nothing about the accounting.
     pub(crate) fn check_against_disk(&self) -> Result<Vec<String>> {
-        self.disk.health().require_working()?;
-        let ids = self.index.nodes_where(|node| node.state == NodeState::Linked);
+        self.base.disk.health().require_working()?;
+        let ids = self.base.index.nodes_where(|node| node.state == NodeState::Linked);
         let mut by_tenant: BTreeMap<Tenant, IndexDiskMismatches> = BTreeMap::new();
         let step = LongStep::begin(LongStepKind::Checking);
         for id in ids.take_while(|_| !self.removing.are_long_walks_told_to_stop()) {

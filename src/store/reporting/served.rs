@@ -53,8 +53,11 @@ impl StatusReporter {
         counts: &[TenantCounts],
         is_of_tenant: bool,
     ) -> HitRatioReport {
-        let puts =
-            if is_of_tenant { counts.iter().map(|counts| counts.puts).sum() } else { self.counters.puts() };
+        let puts = if is_of_tenant {
+            counts.iter().map(|counts| counts.puts).sum()
+        } else {
+            self.base.counters.puts()
+        };
         let tenants = status.tenants.iter().zip(counts);
         HitRatioReport {
             whole: HitAndPutCounts::new(status.hits, puts),

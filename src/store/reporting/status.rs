@@ -166,7 +166,7 @@ impl StatusReporter {
         status.keys = status.tenants.iter().map(|t| t.keys).sum();
         status.staged_bytes =
             homes.iter().map(|home| self.meter.uncounted_bytes_written_by_tenant(home.number)).sum();
-        let pinned = |number: u32| self.index.lock().tenants[number as usize].pinned_bytes;
+        let pinned = |number: u32| self.base.index.lock().tenants[number as usize].pinned_bytes;
         status.pinned_bytes = homes.iter().map(|home| pinned(home.number)).sum();
         if let Some(own) = audience.own_tenant() {
             status.quota_bytes = self.quotas.usage(Some(own)).2;
@@ -178,7 +178,7 @@ impl StatusReporter {
 
     /// A snapshot of the store's state.
     pub(crate) fn status(&self) -> StoreStatus {
-        self.status_with_counters(&[&*self.counters], &Audience::Store)
+        self.status_with_counters(&[&*self.base.counters], &Audience::Store)
     }
 
     /// The status with the store's usage, the tenants and errors of `audience`, and the sums of `counters`.
@@ -186,12 +186,12 @@ impl StatusReporter {
         self.watch.sample_writes();
         self.hits.count_all_pending_misses();
         let attached = self.recovery.legacy_directory_status();
-        let (last_error, last_error_ms) = self.errors.last(audience).unzip();
+        let (last_error, last_error_ms) = self.base.errors.last(audience).unzip();
         let scopes = self.removing.lock_closed_scopes();
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let line = |t: &TenantEntry| TenantStatus {
             name: t.home.tenant.to_string(),
-            epoch: self.root.storage().epoch_shown_to_programs(&t.home.tenant, t.home.fence.epoch()).0,
+            epoch: self.base.root.storage().epoch_shown_to_programs(&t.home.tenant, t.home.fence.epoch()).0,
             state: removal_state_name_for_status(scopes.states_covering_tenant(&t.home.tenant)),
             keys: t.usage.keys,
             bytes: t.usage.bytes,
@@ -203,15 +203,15 @@ impl StatusReporter {
         let visible = || index.tenants.iter().filter(|t| t.live && audience.includes(&t.home.tenant));
         let mut tenants: Vec<_> = visible().map(line).collect();
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
-        let has_no_disk = self.disk.is_disk_failed() || self.disk.missing_drive().is_some();
+        let has_no_disk = self.base.disk.is_disk_failed() || self.base.disk.missing_drive().is_some();
         let count = |of: &dyn Fn(&Counters) -> &AtomicU64| {
             counters.iter().map(|it| of(it).load(Ordering::Relaxed)).sum()
         };
         let evictions =
             Reason::WORDS.into_iter().enumerate().map(|(at, word)| (word, count(&|it| &it.evictions[at])));
         StoreStatus {
-            storage_id: self.root.storage.identity().to_string(),
-            state: match self.disk.path_of_store_being_opened() {
+            storage_id: self.base.root.storage.identity().to_string(),
+            state: match self.base.disk.path_of_store_being_opened() {
                 Some(_) => STATE_OPENING,
                 None if has_no_disk => STATE_DISK_FAILED,
                 None if audience.is_store() => removal_state_name_for_status(scopes.all()),
@@ -222,17 +222,17 @@ impl StatusReporter {
             quota_bytes: self.quotas.quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,
-            evict: self.settings.policy.as_str(),
+            evict: self.base.settings.policy.as_str(),
             evicted_keys: counters.iter().map(|it| it.evicted_keys()).sum(),
             evictions_inline: count(&|it| &it.evictions_inline),
             evictions: evictions.collect(),
             eviction_errors: count(&|it| &it.eviction_errors),
             hits: count(&|it| &it.hits),
             misses: count(&|it| &it.misses),
-            staged_bytes: self.writes.staged_bytes(),
+            staged_bytes: self.base.writes.staged_bytes(),
             pinned_bytes: index.pinned_bytes,
             quarantined: count(&|it| &it.quarantined),
-            longest_key_bytes: self.disk.max_key_bytes(&Tenant::default_tenant()),
+            longest_key_bytes: self.base.disk.max_key_bytes(&Tenant::default_tenant()),
             generation: tenants.iter().map(|t| t.epoch).max().unwrap_or(0),
             last_error,
             last_error_ms,
@@ -243,7 +243,7 @@ impl StatusReporter {
 
     /// The counts of each tenant in `status.tenants`, in that order.
     pub(crate) fn tenant_counts(&self, status: &StoreStatus) -> Vec<TenantCounts> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let counts = |line: &TenantStatus| {
             let tenant = index.tenant_of(index.child(ROOT, line.name.as_bytes())?).ok()?;
             let tenant_epoch = &tenant.home;
@@ -271,19 +271,19 @@ impl StatusReporter {
 
     /// The bytes promised to open files beyond their usage. They count against the store's quota.
     pub(crate) fn bytes_promised_to_open_files(&self) -> u64 {
-        self.index.lock().usage_promised_to_open_files().bytes
+        self.base.index.lock().usage_promised_to_open_files().bytes
     }
 
     /// Why the limits that the tenants file declares for a tenant are not in force.
     pub(crate) fn unapplied_limits_reason(&self, line: &TenantStatus) -> Option<String> {
-        self.errors.unapplied_limits_reason(&Tenant::new(line.name.as_bytes()).ok()?)
+        self.base.errors.unapplied_limits_reason(&Tenant::new(line.name.as_bytes()).ok()?)
     }
 
     /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant has a quota or the mount shows
     /// only one tenant (`is_view`), and the whole store otherwise.
     pub(crate) fn statfs_figures(&self, at: NodeId, is_view: bool) -> SpaceReport {
-        let disk_bytes = self.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
-        let index = self.index.lock();
+        let disk_bytes = self.base.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
+        let index = self.base.index.lock();
         let store_quota = self.quotas.quota_bytes();
         let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.quota_bytes.is_some());
         let quota_bytes = tenant.and_then(|t| t.quota_bytes).map_or(store_quota, |own| own.min(store_quota));

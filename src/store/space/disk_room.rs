@@ -29,13 +29,13 @@ impl SpaceAllocator {
     /// room for two of the average size, and leaves the rest of the shortage to background eviction.
     pub(in crate::store) fn evict_before_create_if_disk_low(&self, by: EvictionRequester) -> Result<()> {
         self.free_inode_if_at_minimum_or_fail(by)?;
-        if !self.disk.free_space_samples().is_nearly_full() {
+        if !self.base.disk.free_space_samples().is_nearly_full() {
             return Ok(());
         }
         require_blocking_allowed("eviction")?;
         self.quotas.wake_background_eviction();
         let Ok(space) = self.quotas.sample_disk(0) else { return Ok(()) };
-        let usage = self.index.lock().charged();
+        let usage = self.base.index.lock().charged();
         let expected = (2 * usage.bytes / usage.keys.max(1))
             .clamp(limits::FULL_DISK_BYTES, free_bytes_kept_by_eviction(&space));
         let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES);
@@ -48,8 +48,9 @@ impl SpaceAllocator {
 
     /// Returns whether a write of `bytes` could fill the disk.
     fn could_fill_disk(&self, bytes: u64) -> bool {
-        !self.disk.has_ample_free_space()
+        !self.base.disk.has_ample_free_space()
             && self
+                .base
                 .disk
                 .usable_space()
                 .is_ok_and(|space| space.available_bytes < free_bytes_needed_for_write(bytes))
@@ -57,7 +58,9 @@ impl SpaceAllocator {
 
     /// Returns whether the filesystem may refuse a write of `bytes` until something is evicted.
     pub(crate) fn might_filesystem_refuse_write(&self, bytes: u64) -> bool {
-        self.has_filesystem_quota() || self.disk.may_overreport_free_space() || self.could_fill_disk(bytes)
+        self.has_filesystem_quota()
+            || self.base.disk.may_overreport_free_space()
+            || self.could_fill_disk(bytes)
     }
 
     /// Runs a write of `bytes`. If the filesystem refuses it although it showed room, evicts and tries again.
@@ -106,7 +109,7 @@ impl SpaceAllocator {
     /// Frees an inode for a new file if only those of `--min-free-inodes` are left, and fails if it cannot. Background
     /// eviction alone cannot keep them free, because it evicts neither pinned keys nor open files.
     fn free_inode_if_at_minimum_or_fail(&self, by: EvictionRequester) -> Result<()> {
-        if !self.disk.is_at_min_free_inodes() {
+        if !self.base.disk.is_at_min_free_inodes() {
             return Ok(());
         }
         require_blocking_allowed("eviction")?;
@@ -115,7 +118,7 @@ impl SpaceAllocator {
         for attempt in 0..limits::ROOM_TRIES {
             let has_freed = self.evicting.evict_keys_to_free_inodes(1 << attempt, by) > 0
                 || self.remove_empty_shard_directories() > 0;
-            if !self.disk.is_at_min_free_inodes() {
+            if !self.base.disk.is_at_min_free_inodes() {
                 return Ok(());
             }
             if !has_freed {
@@ -124,7 +127,7 @@ impl SpaceAllocator {
         }
         let why = "a new file was refused because --min-free-inodes keeps the last inodes of the store's \
                    filesystem free; delete other files there, unpin keys, or lower --min-free-inodes";
-        self.errors.note_error(why.to_owned());
+        self.base.errors.note_error(why.to_owned());
         Err(self.quotas.no_space_error(why).for_lack_of(Shortage::Disk))
     }
 
@@ -166,7 +169,7 @@ impl SpaceAllocator {
     fn sample_free_space_for_allocation(&self, bytes: u64, deadline: Instant) -> Result<FsSpace> {
         let space = self.quotas.sample_disk(bytes)?;
         let is_lacking = space.available_bytes < self.free_bytes_needed_to_allocate(&space, bytes);
-        if is_lacking && self.disk.sleep_if_evicted_bytes_not_freed(deadline)? {
+        if is_lacking && self.base.disk.sleep_if_evicted_bytes_not_freed(deadline)? {
             return self.quotas.sample_disk(bytes);
         }
         Ok(space)
@@ -178,7 +181,7 @@ impl SpaceAllocator {
         DiskSpaceSnapshot {
             lacking,
             evictable: if lacking > 0 { self.evictable_bytes() } else { 0 },
-            coming: self.disk.evicted_bytes_not_yet_freed(),
+            coming: self.base.disk.evicted_bytes_not_yet_freed(),
             passes_floor: self.lacking_bytes(space, bytes.saturating_add(free_bytes_kept_by_eviction(space)))
                 > 0,
         }
@@ -189,6 +192,7 @@ impl SpaceAllocator {
         // If the disk has ample room now, the allocation must not leave it nearly full. Files opened while there is ample
         // room are written through passthrough, and their values would be discarded once the disk is nearly full.
         let spare = self
+            .base
             .disk
             .free_space_samples()
             .token_if_space_is_ample()
@@ -199,9 +203,10 @@ impl SpaceAllocator {
     /// Returns whether `bytes` are free, or become free before `deadline` as the filesystem frees evicted blocks.
     fn await_free_bytes(&self, bytes: u64, deadline: Instant) -> Result<bool> {
         let begun = Instant::now();
-        while self.disk.measure_space_syncing_if_low(bytes)?.available_bytes < bytes {
+        while self.base.disk.measure_space_syncing_if_low(bytes)?.available_bytes < bytes {
             // Other evictors can prolong this wait without end, so it is cut short to leave the caller time to evict again.
             if !self
+                .base
                 .disk
                 .sleep_if_evicted_bytes_not_freed(deadline.min(begun + limits::PUT_FREE_SPACE_TIMEOUT / 4))?
             {
@@ -219,7 +224,7 @@ impl SpaceAllocator {
     ) -> Result<()> {
         for _ in 0..limits::ROOM_TRIES {
             match allocate() {
-                Err(e) if e.kind() == Kind::NoSpace && self.disk.sync_to_refresh_free_space()? => {
+                Err(e) if e.kind() == Kind::NoSpace && self.base.disk.sync_to_refresh_free_space()? => {
                     make_room()?
                 }
                 done => return done,
@@ -230,11 +235,11 @@ impl SpaceAllocator {
 
     /// How much must be freed until `bytes` are free beside `--min-free`.
     fn lacking_bytes(&self, space: &FsSpace, bytes: u64) -> u64 {
-        bytes.saturating_add(self.disk.min_free_deficit(space)).saturating_sub(space.available_bytes)
+        bytes.saturating_add(self.base.disk.min_free_deficit(space)).saturating_sub(space.available_bytes)
     }
 
     fn evictable_bytes(&self) -> u64 {
-        self.index.lock().evictable_disk_bytes()
+        self.base.index.lock().evictable_disk_bytes()
     }
 
     /// Evicts until `room` bytes are free beyond the disk's usual margin, but at most `most` bytes. Returns the key count.
@@ -245,7 +250,7 @@ impl SpaceAllocator {
         purpose: DiskEvictionPurpose,
         by: EvictionRequester,
     ) -> u64 {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let level = self
             .quotas
             .eviction_goal_of(&index, CapacityLimit::DiskBytes)
@@ -290,7 +295,7 @@ impl SpaceAllocator {
         run: impl Fn() -> Result<T>,
     ) -> Result<T> {
         self.run_with_evict_and_retry(tenant, || {
-            if may_free { self.disk.spare_blocks().release_and_retry_if_disk_full(&run) } else { run() }
+            if may_free { self.base.disk.spare_blocks().release_and_retry_if_disk_full(&run) } else { run() }
         })
     }
 
@@ -298,7 +303,7 @@ impl SpaceAllocator {
     fn remove_empty_shard_directories(&self) -> usize {
         let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         let removed = |removed: Result<bool>| usize::from(removed.is_ok_and(|there| there));
-        self.disk.open_shard_dir_cache().close_all();
+        self.base.disk.open_shard_dir_cache().close_all();
         let mut pruned = 0;
         for tenant_epoch in tenant_epochs {
             for upper in tenant_epoch.dir.entries().unwrap_or_default() {
@@ -322,14 +327,14 @@ impl SpaceAllocator {
     /// If `--min-free` is set, reports in the status and the log that it made a write fail. ENOSPC alone would mislead,
     /// because `df` still shows free space.
     pub(in crate::store) fn report_min_free_refusal(&self) {
-        if self.disk.min_free_bytes() == 0 {
+        if self.base.disk.min_free_bytes() == 0 {
             return;
         }
-        let Ok(space) = self.disk.data_dir().space() else { return };
+        let Ok(space) = self.base.disk.data_dir().space() else { return };
         let sentence = format!(
             "a write failed with ENOSPC because --min-free keeps {} of the store's filesystem free ({} is free now); \
              delete other files there, unpin keys, or lower --min-free",
-            format_size(self.disk.min_free_bytes()),
+            format_size(self.base.disk.min_free_bytes()),
             format_size(space.available_bytes)
         );
         let mut logged_at = self.min_free_logged_at.lock();
@@ -338,6 +343,6 @@ impl SpaceAllocator {
             log::warn!("{sentence}");
         }
         drop(logged_at);
-        self.errors.note_error(sentence);
+        self.base.errors.note_error(sentence);
     }
 }

@@ -50,7 +50,7 @@ impl SpaceAllocator {
             if !is_refused(&done) {
                 break;
             }
-            let limit = self.limit_to_evict_after_quota_refusal(&self.index.lock(), tenant);
+            let limit = self.limit_to_evict_after_quota_refusal(&self.base.index.lock(), tenant);
             // As on a full disk, spare a share of the stored keys, so that an oversized value cannot evict them all.
             let spared_bytes = self.meter.uncounted_bytes_written_by_tenant(tenant) / (limits::DISK_PART - 1);
             if !self.evict_fraction_of_stored_bytes(
@@ -70,7 +70,7 @@ impl SpaceAllocator {
 
     /// Caps the limit near its current use, so that background eviction starts before the filesystem refuses a write again.
     fn learn_filesystem_quota_from_usage(&self, limit: CapacityLimit) {
-        let stored = limit.used(&self.index.lock());
+        let stored = limit.used(&self.base.index.lock());
         // Take 3/4 of the stored and in-flight bytes, but at least the stored bytes, so no writer shrinks the cache.
         let size = stored.max((stored + self.meter.uncounted_bytes_being_written()) / 4 * 3);
         self.quotas.learned_filesystem_quotas().learn(limit.tenant(), size);
@@ -78,7 +78,7 @@ impl SpaceAllocator {
 
     /// Returns whether any write may have to evict for a quota of the filesystem.
     pub(crate) fn has_filesystem_quota(&self) -> bool {
-        self.disk.free_space_samples().has_hidden_quota()
+        self.base.disk.free_space_samples().has_hidden_quota()
     }
 
     /// Evicts until `run` no longer fails for lack of room. A start calls it for a store that is above its quota.
@@ -101,15 +101,15 @@ impl SpaceAllocator {
     pub(in crate::store) fn note_filesystem_quota_refusal(&self) {
         const QUOTA_REACHED_WARNING: &str = "a quota of the store's filesystem is reached, so keys are evicted as on a full \
                                disk; set --size or the tenant's quota below that quota to evict ahead of time";
-        self.disk.free_space_samples().note_quota_hidden_from_statfs();
+        self.base.disk.free_space_samples().note_quota_hidden_from_statfs();
         self.filesystem_quota_warning.call_once(|| log::warn!("{QUOTA_REACHED_WARNING}"));
-        self.errors.note_error(QUOTA_REACHED_WARNING.to_owned());
+        self.base.errors.note_error(QUOTA_REACHED_WARNING.to_owned());
     }
 
     /// The limit to evict for after a quota of the filesystem has refused a write of tenant `writer`. For a user's quota,
     /// that is the limit of the user's tenant with the most evictable bytes.
     fn limit_to_evict_after_quota_refusal(&self, index: &Index, writer: u32) -> CapacityLimit {
-        if self.disk.records_share_one_filesystem_quota() {
+        if self.base.disk.records_share_one_filesystem_quota() {
             return CapacityLimit::DiskBytes;
         }
         let owner = |tenant: &TenantEntry| index.dir(tenant.node).ok().map(|dir| dir.attr.uid);
@@ -128,7 +128,7 @@ impl SpaceAllocator {
         spared_bytes: u64,
         by: EvictionRequester,
     ) -> bool {
-        let used = limit.used(&self.index.lock());
+        let used = limit.used(&self.base.index.lock());
         let part = (used / EVICT_ONE_IN_N_BYTES_PER_REFUSAL)
             .clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
         let target = used.saturating_sub(part).max(spared_bytes);
@@ -136,7 +136,7 @@ impl SpaceAllocator {
         // The victims of other evictors may have been enough.
         let has_evicted = evicted.keys > 0 || evicted.end == EvictionOutcome::Enough && used > target;
         if has_evicted {
-            self.disk.await_freed_blocks();
+            self.base.disk.await_freed_blocks();
         }
         has_evicted
     }

@@ -26,9 +26,9 @@ impl SpaceAllocator {
         adds: Usage,
         admit: impl FnOnce(&mut Index) -> T,
     ) -> Result<T> {
-        let mut queued = PutQueueEntry::not_yet_queued(&self.index, put, adds);
+        let mut queued = PutQueueEntry::not_yet_queued(&self.base.index, put, adds);
         loop {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             let state_under = |level: &EvictionGoal| {
                 self.limit_state_for_put(&index, *level, put, adds, queued.queue_position())
             };
@@ -81,7 +81,7 @@ impl SpaceAllocator {
     /// Fails if no eviction could make room for a value of `bytes` within the quotas. It neither evicts nor blocks.
     pub(in crate::store) fn require_put_could_fit(&self, put: PutNeedingSpace, bytes: u64) -> Result<()> {
         let adds = Usage { bytes, keys: 0 };
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let states = [CapacityLimit::TenantQuota(put.tenant), CapacityLimit::Quota].map(|limit| {
             let level = self.quotas.eviction_goal_of(&index, limit);
             let level = level.with_target_leaving_free(&index, bytes, bytes.saturating_mul(2));
@@ -195,10 +195,11 @@ impl SpaceAllocator {
             if level.limit != CapacityLimit::Quota {
                 return error;
             }
-            let kept = UnevictableBytesTally::from_totals(&self.index.lock(), level.limit, Some(put.tenant));
+            let kept =
+                UnevictableBytesTally::from_totals(&self.base.index.lock(), level.limit, Some(put.tenant));
             return error.for_lack_of(kept.shortage(adds.bytes, level.size));
         };
-        let tenant = self.index.lock().tenants[number as usize].home.tenant.clone();
+        let tenant = self.base.index.lock().tenants[number as usize].home.tenant.clone();
         let why = format!(
             "the value does not fit the quota of {} bytes of tenant {tenant}, {UNEVICTABLE_DATA_MESSAGE_PART}",
             level.size

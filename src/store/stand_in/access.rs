@@ -27,7 +27,7 @@ impl UserAndGroups {
 impl StandInTransfer {
     /// Like `Records::child`, but also finds what a pending removal hides. The removal may bring a directory back.
     pub(crate) fn child_even_if_hidden(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
-        self.index.lock().child(parent, name)
+        self.base.index.lock().child(parent, name)
     }
 
     /// Whether a user may look names up in a directory. Its owner always may, since the owner could chmod it.
@@ -46,11 +46,11 @@ impl StandInTransfer {
     }
 
     fn is_owner(&self, user: &UserAndGroups, dir: NodeId) -> bool {
-        self.index.lock().dir(dir).is_ok_and(|dir| dir.attr.uid == user.uid)
+        self.base.index.lock().dir(dir).is_ok_and(|dir| dir.attr.uid == user.uid)
     }
 
     fn has_permission_bits(&self, user: &UserAndGroups, id: NodeId, wants: u32) -> bool {
-        let Ok(DirAttr { mode, uid, gid, .. }) = self.index.lock().dir(id).map(|dir| dir.attr) else {
+        let Ok(DirAttr { mode, uid, gid, .. }) = self.base.index.lock().dir(id).map(|dir| dir.attr) else {
             return false;
         };
         let Ok(acl) = self.access_acl(id) else { return false };
@@ -59,7 +59,7 @@ impl StandInTransfer {
     }
 
     fn access_acl(&self, id: NodeId) -> Result<Option<Acl>> {
-        let file = if self.disk.has_acls() && !self.records.is_directory_without_record(id) {
+        let file = if self.base.disk.has_acls() && !self.records.is_directory_without_record(id) {
             self.attributes.open_record_for_attributes(id)?
         } else {
             None

@@ -19,11 +19,11 @@ impl StandInTransfer {
         last: &StoreDirectoryOutline,
     ) -> Result<()> {
         let is_unused = *self.was_unused.get_or_init(|| self.has_no_keys_or_extra_tenants());
-        let is_replacement = last.is_of_another_store(&self.root);
+        let is_replacement = last.is_of_another_store(&self.base.root);
         // A store that has served this mount before has only older settings.
-        let is_blank = is_replacement && (is_unused || last.descends_from(&self.root));
+        let is_blank = is_replacement && (is_unused || last.descends_from(&self.base.root));
         let list =
-            read_root_file(&self.root.dir, layout::SUPERSEDED_KEYS_FILE, "the list of superseded keys")?;
+            read_root_file(&self.base.root.dir, layout::SUPERSEDED_KEYS_FILE, "the list of superseded keys")?;
         let written = superseded::parse_superseded_keys(list.as_deref().unwrap_or_default());
         self.evict_keys_changed_in_stand_in(&written)?;
         match stand_in {
@@ -36,13 +36,13 @@ impl StandInTransfer {
             None => {}
         }
         if list.is_some() {
-            self.root.dir.unlink(layout::SUPERSEDED_KEYS_FILE)?;
+            self.base.root.dir.unlink(layout::SUPERSEDED_KEYS_FILE)?;
         }
         Ok(())
     }
 
     pub(super) fn has_no_keys_or_extra_tenants(&self) -> bool {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.usage.keys == 0 && index.tenants.len() == 1
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn copy_directories_from_stand_in(
     if let Err(e) = carrier.apply_changed_settings_to_store(ROOT, ROOT) {
         log::warn!("the root of the mount does not keep the mode that it had in the stand-in: {e}");
     }
-    for top in stand_in.index.subdirectories(ROOT) {
+    for top in stand_in.base.index.subdirectories(ROOT) {
         if let Err(e) = carrier.copy_tenant_directories(top) {
             let tenant = stand_in
                 .records
@@ -72,7 +72,7 @@ impl DirectoryCopier<'_> {
             if self.store.tree.does_tenant_refuse_changes(stored) {
                 return outcome.and(self.keep_directories_through_removal(top, stored));
             }
-            for child in self.stand_in.index.subdirectories(id) {
+            for child in self.stand_in.base.index.subdirectories(id) {
                 let queue = if self.stand_in.records.is_directory_without_record(child) {
                     &mut implied
                 } else {
@@ -129,7 +129,7 @@ impl DirectoryCopier<'_> {
         parent: NodeId,
     ) -> Result<()> {
         let above = self.stand_in.tree.parent(id)?;
-        let attr = self.stand_in.index.lock().dir(above)?.attr;
+        let attr = self.stand_in.base.index.lock().dir(above)?.attr;
         let was_made_by_root = attr.uid == 0 && attr.mode & 0o022 == 0;
         let owner = UserAndGroups { uid: directory.owner().uid, groups: vec![directory.owner().gid] };
         if self.alike.contains_key(&above) || was_made_by_root || self.store.may_create(&owner, parent) {
@@ -189,14 +189,14 @@ impl DirectoryCopier<'_> {
     /// Makes a tenant's pending removal recreate the stand-in store's directories, since they may postdate the removal.
     fn keep_directories_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
         let tenant = self.store.records.tenant_epoch_of(stored)?.tenant.clone();
-        let mut pending = VecDeque::from(self.stand_in.index.subdirectories(top));
+        let mut pending = VecDeque::from(self.stand_in.base.index.subdirectories(top));
         while let Some(id) = pending.pop_front() {
             let directory = self.stand_in.read_directory_settings(id, None, true)?;
             let is_topmost = self.stand_in.tree.parent(id)? == top;
             if is_topmost && self.require_creator_may_mkdir(id, &directory, stored).is_err() {
                 continue;
             }
-            pending.extend(self.stand_in.index.subdirectories(id));
+            pending.extend(self.stand_in.base.index.subdirectories(id));
             // A directory without a record may be a working directory, so copy it unless few more records may be made.
             if self.stand_in.records.is_directory_without_record(id)
                 && self.records_left <= limits::MIN_EMPTY_DIRECTORIES_KEPT
@@ -204,8 +204,8 @@ impl DirectoryCopier<'_> {
                 continue;
             }
             self.spend_directory_record_budget()?;
-            if self.stand_in.disk.has_acls() {
-                self.store.disk.mark_store_as_having_acls();
+            if self.stand_in.base.disk.has_acls() {
+                self.store.base.disk.mark_store_as_having_acls();
             }
             let kept = self.stand_in.removing.snapshot_directory_to_restore(id)?;
             self.store.removing.add_directory_to_restore(&tenant, kept);

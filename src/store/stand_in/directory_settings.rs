@@ -128,7 +128,7 @@ impl StandInTransfer {
         last: Option<&DirectorySettings>,
         reads_disk: bool,
     ) -> Result<DirectorySettings> {
-        let mut directory = DirectorySettings::new(self.index.lock().dir(id)?.attr);
+        let mut directory = DirectorySettings::new(self.base.index.lock().dir(id)?.attr);
         if id == ROOT {
             return Ok(directory);
         }
@@ -138,7 +138,7 @@ impl StandInTransfer {
                 tenant_epoch.epoch.to_string(),
                 self.tree.tenant_limits(&tenant_epoch.tenant)?,
             ));
-        } else if !self.disk.has_acls() {
+        } else if !self.base.disk.has_acls() {
             return Ok(directory);
         }
         match (reads_disk.then(|| self.read_directory_xattrs(id)), last) {
@@ -158,7 +158,7 @@ impl StandInTransfer {
         if self.records.is_tenant_dir(id) {
             return tenant_epoch.top.with(tenant_attributes);
         }
-        let key = self.index.lock().key_of(id.slot())?;
+        let key = self.base.index.lock().key_of(id.slot())?;
         let acls = self.removing.acls_of(&tenant_epoch, &key)?;
         Ok(acls.into_iter().map(|(name, acl)| (name.to_owned(), acl)).collect())
     }
@@ -243,7 +243,7 @@ impl StandInTransfer {
 
     fn write_acls(&self, record: &File, acls: &XattrMap) -> Result<()> {
         for (name, acl) in acls {
-            self.disk.mark_store_as_having_acls();
+            self.base.disk.mark_store_as_having_acls();
             os::xattr_set(record, name, acl, XattrMode::Set)?;
         }
         Ok(())

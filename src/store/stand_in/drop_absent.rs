@@ -35,7 +35,7 @@ impl StandInTransfer {
     ) -> Result<()> {
         self.was_unused.get_or_init(|| self.has_no_keys_or_extra_tenants());
         // Nobody has kept track of what another store has told programs.
-        let follows_another_store = last.is_of_another_store(&self.root);
+        let follows_another_store = last.is_of_another_store(&self.base.root);
         let mut has_dropped = false;
         for tenant in &self.records.tenant_names() {
             let top = self.tree.tenant_node(tenant)?;
@@ -53,14 +53,15 @@ impl StandInTransfer {
             has_dropped |= dropper.has_dropped;
         }
         if has_dropped {
-            self.horizon.sync_filesystem_and_save_time()?;
+            self.base.horizon.sync_filesystem_and_save_time()?;
         }
         if follows_another_store { self.refuse_return_of_kept_values() } else { Ok(()) }
     }
 
     /// Fails if this store has a value that it may not evict. Another store has reported it as absent, or replaced it.
     fn refuse_return_of_kept_values(&self) -> Result<()> {
-        let values = self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none());
+        let values =
+            self.base.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none());
         let mut kept =
             values.filter(|id| self.records.is_kept(*id) && !self.records.is_in_legacy_directory(*id));
         if kept.all(|id| self.tree.does_tenant_refuse_changes(id)) {
@@ -69,7 +70,7 @@ impl StandInTransfer {
         let why = format!(
             "the store {} has pinned keys or files that are never evicted, but another store has served this mount \
              without them; unmount and mount again to use them, or empty the store",
-            self.root.path.display()
+            self.base.root.path.display()
         );
         Err(Error::new(Kind::Invalid, why))
     }
@@ -100,7 +101,9 @@ impl Dropper<'_> {
         let store = self.store;
         // An attached directory has served beside the other store too.
         let directories = self.drop_all_values(|id| !store.records.is_in_legacy_directory(id))?;
-        let Some(stand_in) = self.stand_in.filter(|_| last.descends_from(&store.root)) else { return Ok(()) };
+        let Some(stand_in) = self.stand_in.filter(|_| last.descends_from(&store.base.root)) else {
+            return Ok(());
+        };
         for dir in directories.into_iter().skip(1).rev() {
             self.drop_directory(dir)?;
         }
@@ -137,7 +140,7 @@ impl Dropper<'_> {
         if dir == self.top {
             self.drop_values_below(store.tree.directory_for_non_path_keys(self.tenant)?, &|_| true)?;
         }
-        for id in store.index.entries(dir) {
+        for id in store.base.index.entries(dir) {
             let name = store.tree.parent_and_name(id)?.1;
             if !(store.records.is_directory(id) && last.has_directory(self.tenant, key, &name)) {
                 self.drop_tree(id)?;
@@ -169,7 +172,7 @@ impl Dropper<'_> {
         let mut next = 0;
         while let Some(&dir) = directories.get(next) {
             next += 1;
-            for id in store.index.entries(dir) {
+            for id in store.base.index.entries(dir) {
                 self.progress.advance(1);
                 if store.records.is_directory(id) {
                     directories.push(id);
@@ -193,7 +196,7 @@ impl Dropper<'_> {
 
     /// Removes a directory if it is empty. One that a program has made again keeps its stored owner and mode.
     fn drop_directory(&mut self, id: NodeId) -> Result<()> {
-        let key = self.store.index.lock().key_of(id.slot())?;
+        let key = self.store.base.index.lock().key_of(id.slot())?;
         let stays = match self.stand_in {
             Some(stand_in) => stand_in.records.find_key(self.tenant, &key).is_ok_and(|found| found.is_some()),
             None => !self.store.records.is_directory_without_record(id),

@@ -28,7 +28,7 @@ impl StandInTransfer {
     ) -> Result<()> {
         let mut removals = removed.generations_by_scope();
         // A raised baseline (a tenant's least epoch) may stand for a removal that the ledger no longer lists.
-        let own = self.root.storage().epoch_baseline();
+        let own = self.base.root.storage().epoch_baseline();
         for tenant in self.records.tenant_names() {
             let generation = baseline.lowest_epoch_of(&tenant);
             if generation > own.lowest_epoch_of(&tenant).max(heard) {
@@ -36,7 +36,7 @@ impl StandInTransfer {
             }
         }
         for (scope, generation) in removals {
-            if self.root.storage().has_finished_removal(&scope, generation)
+            if self.base.root.storage().has_finished_removal(&scope, generation)
                 || self.records.tenant_epochs_in(&scope).is_empty()
             {
                 continue;
@@ -46,8 +46,8 @@ impl StandInTransfer {
             self.removing.remove(&removal)?;
             self.removing.open_scope(&removal.scope, generation)?;
         }
-        self.root.storage().write_applied_markers(removed)?;
-        self.root.storage().raise_epoch_baseline(baseline)?;
+        self.base.root.storage().write_applied_markers(removed)?;
+        self.base.root.storage().raise_epoch_baseline(baseline)?;
         self.removing.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::Another)
     }
 }

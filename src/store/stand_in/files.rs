@@ -22,7 +22,7 @@ pub(super) const MAX_FILES_COPIED_FROM_STAND_IN: usize = 1024;
 impl StandInTransfer {
     /// Evicts the values that this stand-in store took while the drive was missing. The real store never checked them.
     pub(in crate::store) fn evict_files_from_drive_outage(&self, opening: &StoreBeingOpened) -> Result<()> {
-        for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
+        for id in self.base.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
             let identity = self.tree.tenant_key_and_record_location(id)?;
             if !opening.is_listed_as_superseded(&identity.tenant, &identity.key) {
                 let (dir, name) = self.tree.parent_and_name(id)?;
@@ -48,7 +48,7 @@ impl StandInTransfer {
                 has_dropped = true;
             }
         }
-        if has_dropped { self.horizon.sync_filesystem_and_save_time() } else { Ok(()) }
+        if has_dropped { self.base.horizon.sync_filesystem_and_save_time() } else { Ok(()) }
     }
 
     /// Copies the `written` keys from the stand-in store into this store. A file that cannot be copied counts as evicted.
@@ -69,7 +69,7 @@ impl StandInTransfer {
     }
 
     pub(in crate::store) fn is_unevictable(&self, id: NodeId) -> bool {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.is_never_evicted(id) || index.is_pinned_for_ever(id) || index.pinned_until(id).is_some()
     }
 
@@ -97,10 +97,10 @@ impl StandInTransfer {
         if attr.size_bytes > MAX_STAND_IN_STORE_FILE_BYTES {
             return Err(file_too_large_error());
         }
-        let kind = stand_in.index.lock().get(id)?.kind;
+        let kind = stand_in.base.index.lock().get(id)?.kind;
         let epoch = stand_in.tree.epoch_shown_to_programs(&*stand_in.records.tenant_epoch_of(id)?);
-        if stand_in.disk.has_acls() {
-            self.disk.mark_store_as_having_acls();
+        if stand_in.base.disk.has_acls() {
+            self.base.disk.mark_store_as_having_acls();
         }
         self.put_copy((dir, &name), &value.file, &attr, kind, epoch)
     }

@@ -22,7 +22,7 @@ impl StandInTransfer {
 
     /// The key of `path` below a directory. An empty path stands for the directory.
     pub(crate) fn key_below(&self, dir: NodeId, path: &[u8]) -> Result<Key> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         if path.is_empty() { index.key_of(dir.slot()) } else { index.key_of_entry(dir, path) }
     }
 
@@ -56,7 +56,7 @@ impl StandInTransfer {
 
     /// Whether the store that is being opened has nothing to drop. Most of an engine's misses need no note for that reason.
     fn real_store_lacks(&self, dir: NodeId, key: &Key, absence: Absence) -> bool {
-        let Some(opening) = self.disk.health().opening.get() else { return false };
+        let Some(opening) = self.base.disk.health().opening.get() else { return false };
         // Mooncake's values have no records, and neither have the directories that were made on demand.
         let needs_record = absence == Absence::Missed && !opening.has_attached;
         let name = key.as_bytes().rsplit(|byte| *byte == b'/').next().unwrap_or_default();

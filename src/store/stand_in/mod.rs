@@ -3,8 +3,8 @@
 //! Inference engines do not start unless they can make directories and write small settings files. A stand-in keeps those
 //! in memory, and refuses anything as large as a value (`metering/verdict.rs`). See also `control/stand_in.rs`.
 //!
-//! `StandInTransfer` owns the names that a stand-in has reported as absent. It may call `DiskCheck`, `NamespaceEditor`,
-//! `TenantEditor`, and the lower components among its fields. It also reads the other store through that store's `StandInTransfer`.
+//! `StandInTransfer` owns the names that a stand-in has reported as absent. It also reads the other store through that
+//! store's `StandInTransfer`.
 
 pub(crate) mod absent;
 pub(in crate::store) mod access;
@@ -31,11 +31,8 @@ use crate::scope::Generation;
 use crate::store::StoreRoot;
 use crate::store::attributes::AttributeWriter;
 use crate::store::base::Base;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::disk::superseded::StoreBeingOpened;
 use crate::store::disk_check::DiskCheck;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::namespace::NamespaceEditor;
 use crate::store::quotas::Quotas;
@@ -63,16 +60,13 @@ pub(crate) struct StandInTransfer {
     lifetimes: Arc<KeyLifetimes>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    horizon: Arc<LastSyncTracker>,
-    index: Arc<CheckedIndexLock>,
-    root: Arc<StoreRoot>,
+    base: Arc<Base>,
 }
 
 impl StandInTransfer {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         lifetimes: &Arc<KeyLifetimes>,
@@ -100,10 +94,7 @@ impl StandInTransfer {
             lifetimes: Arc::clone(lifetimes),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            horizon: Arc::clone(&base.horizon),
-            index: Arc::clone(&base.index),
-            root: Arc::clone(&base.root),
+            base: Arc::clone(base),
         }
     }
 
@@ -120,7 +111,7 @@ impl StandInTransfer {
         let mut opening = StoreBeingOpened::new(path, layout, has_attached);
         opening.has_current_values = has_current_values;
         self.evict_files_from_drive_outage(&opening)?;
-        self.disk.health().opening.get_or_init(|| opening);
+        self.base.disk.health().opening.get_or_init(|| opening);
         self.apply_unseen_removals(&ledger.removed, &ledger.baseline, Generation(0))
     }
 }

@@ -35,7 +35,8 @@ impl StandInTransfer {
                 (Some(id), _) if is_new => self.apply_directory_settings(id, directory)?,
                 // While the drive was missing, the stand-in store may not have known that this tenant never evicts.
                 (Some(id), Some(limits))
-                    if limits.evict == TenantEviction::Never && !self.index.lock().is_never_evicted(id) =>
+                    if limits.evict == TenantEviction::Never
+                        && !self.base.index.lock().is_never_evicted(id) =>
                 {
                     self.apply_tenant_limits(id, limits)?;
                 }
@@ -55,7 +56,7 @@ impl StandInTransfer {
         outline: &StoreDirectoryOutline,
         is_new: bool,
     ) -> Result<()> {
-        if self.root.dir.stat(layout::DIRECTORY_SKELETON_FILE)?.is_some() {
+        if self.base.root.dir.stat(layout::DIRECTORY_SKELETON_FILE)?.is_some() {
             return Ok(());
         }
         self.create_tenants_from_outline(outline, is_new)?;
@@ -96,7 +97,7 @@ impl StandInTransfer {
         if id == ROOT || self.records.is_tenant_dir(id) {
             return Ok(String::new());
         }
-        Ok(crate::percent::encode(self.index.lock().key_of(id.slot())?.as_bytes()))
+        Ok(crate::percent::encode(self.base.index.lock().key_of(id.slot())?.as_bytes()))
     }
 
     /// Calls `work` with the file that has a directory's attributes.
@@ -106,7 +107,7 @@ impl StandInTransfer {
         work: impl Fn(BorrowedFd<'_>) -> Result<T>,
     ) -> Result<T> {
         if id == ROOT {
-            work(self.disk.tenants_dir().as_fd())
+            work(self.base.disk.tenants_dir().as_fd())
         } else if self.records.is_tenant_dir(id) {
             self.records.tenant_epoch_of(id)?.top.with(|top| work(top.as_fd()))
         } else {

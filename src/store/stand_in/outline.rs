@@ -250,21 +250,21 @@ impl StandInTransfer {
         reads_disk: bool,
     ) -> StoreDirectoryOutline {
         let mut outline = StoreDirectoryOutline {
-            storage_id: self.root.storage_id().to_string(),
+            storage_id: self.base.root.storage_id().to_string(),
             pins: self.pinned_keys(),
             earlier_stores: last.earlier_stores.clone(),
             ..StoreDirectoryOutline::default()
         };
-        if last.is_of_another_store(&self.root) {
+        if last.is_of_another_store(&self.base.root) {
             outline.earlier_stores.insert(last.storage_id.clone());
         }
         outline.note_removals(
             self.removing.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)),
         );
-        outline.note_removals(self.root.storage().applied().generations_by_scope());
-        outline.note_removals(self.root.storage().removals_before_joining().generations_by_scope());
+        outline.note_removals(self.base.root.storage().applied().generations_by_scope());
+        outline.note_removals(self.base.root.storage().removals_before_joining().generations_by_scope());
         // Read the minimum epochs last. They rise before a removal is dropped from the ledger, so no removal is missed.
-        outline.merge_minimum_epochs(&self.root.storage().epoch_baseline());
+        outline.merge_minimum_epochs(&self.base.root.storage().epoch_baseline());
         outline.track_removals_since(last);
         outline.mount_quota =
             self.quotas.runtime_quota_xattr_text().unwrap_or_else(|| last.mount_quota.clone());
@@ -276,7 +276,7 @@ impl StandInTransfer {
             else {
                 continue;
             };
-            let mut children = if room > 0 { self.index.subdirectories(id) } else { Vec::new() };
+            let mut children = if room > 0 { self.base.index.subdirectories(id) } else { Vec::new() };
             children.retain(|child| !self.records.is_directory_without_record(*child));
             if id != ROOT
                 && let Ok(tenant_epoch) = self.records.tenant_epoch_of(id)
@@ -295,10 +295,10 @@ impl StandInTransfer {
 
     fn pinned_keys(&self) -> BTreeSet<u64> {
         let mut pins = BTreeSet::new();
-        if self.index.lock().pinned_bytes == 0 {
+        if self.base.index.lock().pinned_bytes == 0 {
             return pins;
         }
-        for id in self.index.nodes_where(|node| node.pinned).filter(|id| self.records.is_pinned(*id)) {
+        for id in self.base.index.nodes_where(|node| node.pinned).filter(|id| self.records.is_pinned(*id)) {
             let Ok((home, place)) = self.records.tenant_epoch_and_record_path(id) else { continue };
             let digest = |path| pin_digest(&home.tenant, path);
             pins.extend(place.key.prefixes().map(digest));
@@ -314,10 +314,13 @@ impl StandInTransfer {
         // A removal may have run meanwhile. The lock orders this write with `prune_saved_directory_outline`.
         let _order = self.removing.lock_tenants();
         match outline.map(|outline| self.outline_without_removed_dirs(outline)) {
-            Some(outline) => {
-                write_root_file(&self.root.dir, layout::DIRECTORY_SKELETON_FILE, &outline.to_json(), false)
-            }
-            None => self.root.dir.unlink(layout::DIRECTORY_SKELETON_FILE).map(drop),
+            Some(outline) => write_root_file(
+                &self.base.root.dir,
+                layout::DIRECTORY_SKELETON_FILE,
+                &outline.to_json(),
+                false,
+            ),
+            None => self.base.root.dir.unlink(layout::DIRECTORY_SKELETON_FILE).map(drop),
         }
     }
 
@@ -325,7 +328,7 @@ impl StandInTransfer {
     pub(crate) fn prune_saved_directory_outline(&self) -> Result<()> {
         // Wait for a write that began before the removal.
         drop(self.removing.lock_tenants());
-        let saved = StoreDirectoryOutline::read_saved_in_store(self.root.path.as_path());
+        let saved = StoreDirectoryOutline::read_saved_in_store(self.base.root.path.as_path());
         if self.outline_without_removed_dirs(&saved) == saved {
             return Ok(());
         }
@@ -339,7 +342,7 @@ impl StandInTransfer {
             let (name, _) = path.strip_prefix('/')?.split_once('/')?;
             let epoch: u64 =
                 outline.directories.get(&format!("/{name}"))?.tenant.as_ref()?.epoch.parse().ok()?;
-            Some(epoch < self.root.storage().epoch_of(&Tenant::new(&decode(name.as_bytes())?).ok()?).0)
+            Some(epoch < self.base.root.storage().epoch_of(&Tenant::new(&decode(name.as_bytes())?).ok()?).0)
         };
         let mut kept = outline.clone();
         kept.pins.clear();

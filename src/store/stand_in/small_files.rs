@@ -24,7 +24,7 @@ impl StandInTransfer {
     /// Copies the real store's value of this name, if it is small and the store would serve it. The caller has checked
     /// that the value is not protected.
     pub(crate) fn copy_small_file_from_real_store(&self, dir: NodeId, name: &[u8]) -> Result<()> {
-        let Some(opening) = self.disk.health().opening.get() else { return Ok(()) };
+        let Some(opening) = self.base.disk.health().opening.get() else { return Ok(()) };
         if !opening.has_current_values || is_temporary_name(name) {
             return Ok(());
         }
@@ -46,7 +46,7 @@ impl StandInTransfer {
         }
         let Some(kind) = self.kind_of_sound_record(opening, dir, &key, &file)? else { return Ok(()) };
         if !acls_in(&file)?.is_empty() {
-            self.disk.mark_store_as_having_acls();
+            self.base.disk.mark_store_as_having_acls();
         }
         let epoch = self.tree.epoch_shown_to_programs(&tenant_epoch);
         self.put_copy((dir, name), &file, &attr, kind, epoch)

@@ -22,7 +22,9 @@ impl StandInTransfer {
     /// Makes a directory that this stand-in store lacks, if the real store has its record.
     pub(crate) fn make_directory_if_in_real_store(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         let is_missing = || self.records.child(parent, name).is_none();
-        let Some(opening) = self.disk.health().opening.get().filter(|_| is_missing()) else { return Ok(()) };
+        let Some(opening) = self.base.disk.health().opening.get().filter(|_| is_missing()) else {
+            return Ok(());
+        };
         if parent == ROOT {
             return Ok(());
         }
@@ -80,7 +82,7 @@ impl StandInTransfer {
                 return Ok(true);
             }
             let dir = self.tree.access_controlling_directory(dir);
-            let attr = self.index.lock().dir(dir)?.attr;
+            let attr = self.base.index.lock().dir(dir)?.attr;
             let guard = Guard { mode: attr.mode, uid: attr.uid, gid: attr.gid, acl: None };
             Ok(!who().may_take(guard, os::stat(&file)?.uid) || !self.has_real_stores_permissions(dir)?)
         };
@@ -98,7 +100,7 @@ impl StandInTransfer {
 
     /// Makes the unlink of a stored value durable, so that it holds even if the mount ends before the store is open.
     pub(crate) fn supersede_stored_value(&self, dir: NodeId, key: &Key) -> Result<()> {
-        let Some(opening) = self.disk.health().opening.get() else { return Ok(()) };
+        let Some(opening) = self.base.disk.health().opening.get() else { return Ok(()) };
         if self.open_real_store_record(dir, key, RecordKind::File)?.is_none() {
             return Ok(());
         }
@@ -150,7 +152,7 @@ impl StandInTransfer {
 
     /// Opens the real store's epoch directory for a node's tenant, and returns it with its shard layout.
     fn open_real_store_epoch_dir(&self, id: NodeId) -> Result<Option<(Dir, Shards)>> {
-        let layout = self.disk.health().opening.get().and_then(|opening| opening.layout.as_ref());
+        let layout = self.base.disk.health().opening.get().and_then(|opening| opening.layout.as_ref());
         let Some(((shards, removed), top)) = layout.zip(self.open_real_store_tenant_dir(id)?) else {
             return Ok(None);
         };
@@ -160,7 +162,9 @@ impl StandInTransfer {
 
     /// Opens the real store's directory of a node's tenant.
     fn open_real_store_tenant_dir(&self, id: NodeId) -> Result<Option<Dir>> {
-        let Some(opening) = self.disk.health().opening.get().filter(|_| id != ROOT) else { return Ok(None) };
+        let Some(opening) = self.base.disk.health().opening.get().filter(|_| id != ROOT) else {
+            return Ok(None);
+        };
         let tenants = opening.path.join(layout::DATA).join(layout::TENANTS);
         match Dir::open_root(&tenants.join(self.records.tenant_epoch_of(id)?.tenant.as_str())) {
             Err(e) if e.kind() == Kind::NotFound => Ok(None),

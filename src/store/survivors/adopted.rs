@@ -86,7 +86,7 @@ impl InheritedOpenFileTracker {
     /// The files that are still open from an earlier daemon: those of one tenant, or for `None` of all.
     pub(crate) fn files_of(&self, tenant: Option<&Tenant>) -> Vec<(NodeId, Arc<File>)> {
         let is_of = |id, tenant: &Tenant| {
-            self.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant)
+            self.base.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant)
         };
         let wanted = self.all().into_iter().filter(|(id, _)| tenant.is_none_or(|tenant| is_of(*id, tenant)));
         wanted.map(|(id, survivor)| (id, Arc::clone(&survivor.file))).collect()
@@ -100,7 +100,8 @@ impl InheritedOpenFileTracker {
     ) -> Vec<(Arc<File>, Vec<FuseConnectionAndInode>)> {
         let mut files = Vec::new();
         for (id, survivor) in self.all() {
-            let is_of = self.index.lock().tenant_of(id).is_ok_and(|it| tenants.contains(&it.home.tenant));
+            let is_of =
+                self.base.index.lock().tenant_of(id).is_ok_and(|it| tenants.contains(&it.home.tenant));
             if !is_of || !survivor.is_written || self.is_unreadable(id) {
                 continue;
             }
@@ -131,9 +132,9 @@ impl InheritedOpenFileTracker {
         holders: &FuseInodesHoldingFileOpen,
     ) -> Result<bool> {
         // A value does not expire while it has a writer, and the program has been one all along.
-        self.index.lock().add_writers(id, 1)?;
+        self.base.index.lock().add_writers(id, 1)?;
         let edited = self.editor.open_and_mark_as_edited(id);
-        self.index.lock().add_writers(id, -1)?;
+        self.base.index.lock().add_writers(id, -1)?;
         let Some((file, _)) = edited? else { return Ok(false) };
         self.track_inherited_file(id, file, holders.clone(), InheritedFileAccessMode::ReadWrite)
             .map(|()| true)
@@ -153,7 +154,7 @@ impl InheritedOpenFileTracker {
         }
         let file = Arc::new(if is_written { os::reopen_to_write(&file)? } else { file });
         let id = {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             let id = index.add_pending(ROOT, b"", tenant.unwrap_or(u32::MAX), RecordKind::File, None);
             index.add_writers(id, is_written.into())?;
             id
@@ -162,7 +163,7 @@ impl InheritedOpenFileTracker {
             self.meter.start_sampling_edited_value(id, &file);
         }
         self.track_inherited_file(id, file, holders, access)?;
-        self.index.lock().abandon(id);
+        self.base.index.lock().abandon(id);
         Ok(())
     }
 
@@ -174,7 +175,7 @@ impl InheritedOpenFileTracker {
         access: InheritedFileAccessMode,
     ) -> Result<()> {
         {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             index.retain(id)?;
             index.count_open(id);
         }
@@ -203,7 +204,7 @@ impl InheritedOpenFileTracker {
                 self.release_inherited_file(id, &survivor);
             } else if !survivor.is_written {
                 let bytes = os::unlinked_bytes(&*survivor.file);
-                self.index.lock().set_unlinked_bytes(id, bytes);
+                self.base.index.lock().set_unlinked_bytes(id, bytes);
             }
         }
         // This comes last: the daemon's own descriptor of an inherited file would make it seem that a client has it open.
@@ -217,7 +218,7 @@ impl InheritedOpenFileTracker {
         if let Some(Err(e)) = survivor.is_written.then(|| self.editor.end_edit(id, &survivor.file)) {
             log::warn!("cannot update the record of a value that was edited in place: {e}");
         }
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         index.count_close(id);
         index.release(id, 1);
     }
@@ -263,7 +264,7 @@ impl InheritedOpenFileTracker {
         let sentence = "a file that was opened before this daemon started has outgrown the quota, and keeps its \
                         space until it is closed; restart the program that writes it";
         log::warn!("{sentence}");
-        self.errors.note_error(sentence.to_owned());
+        self.base.errors.note_error(sentence.to_owned());
     }
 }
 

@@ -91,6 +91,7 @@ impl InheritedOpenFileTracker {
             return;
         }
         let tenant = self
+            .base
             .index
             .lock()
             .tenant_of(id)

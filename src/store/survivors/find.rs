@@ -53,7 +53,7 @@ impl InheritedOpenFileTracker {
         let list = self.read_open_file_list();
         // The list may be outdated: a fencefs version that writes none may have run since, with other inode numbers.
         let is_current =
-            if list.stop.is_some() { list.stop == stop } else { self.run_state.started_after_crash() };
+            if list.stop.is_some() { list.stop == stop } else { self.base.run_state.started_after_crash() };
         let mut found = PossiblyOpenFiles { stop: list.stop, ..PossiblyOpenFiles::default() };
         // Use at most half of the daemon's descriptor limit for these files, to leave the rest for clients.
         let most = rustix::process::getrlimit(Resource::Nofile)
@@ -107,9 +107,9 @@ impl InheritedOpenFileTracker {
         name: &[u8],
         found: &mut PossiblyOpenFiles,
     ) -> Result<()> {
-        let file = self.disk.staging().open_file(name, false)?.filter(os::is_open_elsewhere);
+        let file = self.base.disk.staging().open_file(name, false)?.filter(os::is_open_elsewhere);
         step!("recover.staging");
-        self.disk.staging().unlink(name)?;
+        self.base.disk.staging().unlink(name)?;
         let Some(file) = file else { return Ok(()) };
         let holders = FuseInodesHoldingFileOpen::single(
             ReadableStagedFileXattr::read(&file).and_then(|label| label.holder),
@@ -137,7 +137,7 @@ impl InheritedOpenFileTracker {
     }
 
     fn evict_if_grown_past_quota(&self, id: NodeId, has_grown: bool) -> Result<()> {
-        if has_grown && self.settings.evicts && self.capacity.is_value_too_large_to_keep(id) {
+        if has_grown && self.base.settings.evicts && self.capacity.is_value_too_large_to_keep(id) {
             let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
             log::warn!(
                 "{} of tenant {} has outgrown the quota in place and is evicted",
@@ -164,7 +164,7 @@ impl InheritedOpenFileTracker {
         for (file, holders) in found.files.into_values() {
             if let Err(e) = self.adopt_candidate_file(file, holders, &tenants) {
                 log::warn!("cannot count a file that was open under the last daemon: {e}");
-                self.run_state.invalidate_checkpoint();
+                self.base.run_state.invalidate_checkpoint();
             }
         }
         self.track_deleted_client_records(found.lent);
@@ -179,7 +179,8 @@ impl InheritedOpenFileTracker {
         }
         for loan in loans {
             let node = nodes.get(&loan.handle.to_bytes()).copied().unwrap_or(NOWHERE);
-            self.index
+            self.base
+                .index
                 .lock()
                 .queue_deleted_record_for_open_check(MaybeOpenDeletedRecord { node, ..loan }, false);
         }
@@ -206,7 +207,7 @@ impl InheritedOpenFileTracker {
             match self.resume_inherited_edit(id, &holders) {
                 Ok(true) => return Ok(()),
                 // The edit was not resumed. The file's space is still counted and its size watched, as if it had no key.
-                Ok(false) | Err(_) => self.run_state.invalidate_checkpoint(),
+                Ok(false) | Err(_) => self.base.run_state.invalidate_checkpoint(),
             }
         }
         let label = ReadableStagedFileXattr::read(&file);

@@ -88,10 +88,10 @@ impl OpenFilePollState {
 impl InheritedOpenFileTracker {
     /// Reads the list of open files that the last daemon left. An unusable one counts as empty.
     pub(super) fn read_open_file_list(&self) -> OpenFileList {
-        let file = self.root.dir.open_file(layout::OPEN_FILES_HINT_FILE, false).ok().flatten();
+        let file = self.base.root.dir.open_file(layout::OPEN_FILES_HINT_FILE, false).ok().flatten();
         let list =
             file.and_then(|file| serde_json::from_slice::<OpenFileList>(&os::read_all(&file).ok()?).ok());
-        let data = self.records.any_length_file_handle_of(self.disk.data_dir());
+        let data = self.records.any_length_file_handle_of(self.base.disk.data_dir());
         list.filter(|list| Some(&list.data) == data.as_ref()).unwrap_or_default()
     }
 
@@ -124,7 +124,7 @@ impl InheritedOpenFileTracker {
             let is_resting = last.is_final || last.rests_until.is_some_and(|until| Instant::now() < until);
             let is_idle = || {
                 last.written.as_ref().is_some_and(OpenFileList::is_empty)
-                    && self.index.lock().loans.has_nothing_to_poll()
+                    && self.base.index.lock().loans.has_nothing_to_poll()
                     && self.is_empty()
                     && self.files_open_in_mount().is_empty()
             };
@@ -151,7 +151,8 @@ impl InheritedOpenFileTracker {
             Ok(()) => last.written = Some(list),
             // The last daemon's list lacks this daemon's FUSE inodes, so delete it: the next daemon must not trust it.
             Err(_)
-                if last.written.is_none() && self.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).is_ok() =>
+                if last.written.is_none()
+                    && self.base.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).is_ok() =>
             {
                 last.written = Some(OpenFileList::default())
             }
@@ -168,7 +169,7 @@ impl InheritedOpenFileTracker {
 
     /// Saves the list of open files for the clean stop with this ID. Returns the values being edited that it names.
     pub(in crate::store) fn save_open_files_at_stop(&self, stop: u128) -> HashSet<NodeId> {
-        let edits = self.writes.all().into_iter().filter(|write| write.staged_by.is_none());
+        let edits = self.base.writes.all().into_iter().filter(|write| write.staged_by.is_none());
         let edits: Vec<_> = edits
             .map(|it| FileOpenInMount {
                 id: it.node,
@@ -213,13 +214,13 @@ impl InheritedOpenFileTracker {
             let holders = files.entry(handle).or_default();
             holders.add(&survivor.holders);
             // A program may reopen the key just before a crash, so list this daemon's FUSE inode for it as open already.
-            if stop.is_none() && self.index.lock().linked(id).is_ok() {
+            if stop.is_none() && self.base.index.lock().linked(id).is_ok() {
                 holders.add(&FuseInodesHoldingFileOpen::single(
                     mount.as_ref().and_then(|mount| mount.holder(id)),
                 ));
             }
         }
-        let data = self.records.any_length_file_handle_of(self.disk.data_dir()).unwrap_or_default();
+        let data = self.records.any_length_file_handle_of(self.base.disk.data_dir()).unwrap_or_default();
         let held = self.records.deleted_records_still_open().into_iter();
         let lent = held.filter_map(|(loan, tenant, _)| Some((loan.handle.to_bytes(), tenant?.to_string())));
         (OpenFileList { data, stop, files: files.into_iter().collect(), lent: lent.collect() }, listed)
@@ -227,12 +228,12 @@ impl InheritedOpenFileTracker {
 
     fn write_open_file_list(&self, list: &OpenFileList) -> Result<()> {
         if list.is_empty() {
-            return self.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).map(drop);
+            return self.base.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).map(drop);
         }
         // No sync: no file stays open through a power loss, and a start without the last stop's list scans the store.
         let is_durable = false;
         write_root_file(
-            &self.root.dir,
+            &self.base.root.dir,
             layout::OPEN_FILES_HINT_FILE,
             &serde_json::to_vec(list).unwrap_or_default(),
             is_durable,

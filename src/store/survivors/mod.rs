@@ -6,8 +6,8 @@
 //! whether the file is still open. And it can stop the descriptors only by revoking them, or else by making the file
 //! immutable, which only ext4 applies to descriptors that are open already.
 //!
-//! `InheritedOpenFileTracker` owns the list of these files. It may call `ValueEditor`, `AttributeWriter`, `SpaceAllocator`, and
-//! the lower components among its fields. It revokes descriptors through a callback to the mount's `DescriptorRevoker`.
+//! `InheritedOpenFileTracker` owns the list of these files. It revokes descriptors through a callback to the mount's
+//! `DescriptorRevoker`.
 //!
 //! # Files that stay open (docs/reference/operations.md)
 //!
@@ -54,21 +54,14 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use crate::config::StoreSettings;
 use crate::error::Result;
 use crate::store::attributes::AttributeWriter;
 use crate::store::base::Base;
-use crate::store::disk::Disk;
 use crate::store::editing::ValueEditor;
 use crate::store::evict::node_id::NodeId;
 use crate::store::eviction::Evictor;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
-use crate::store::open_writes::OpenWriteTable;
 use crate::store::records::Records;
-use crate::store::report::errors::BackgroundErrorLog;
-use crate::store::root::run_state::StartupRecoveryState;
-use crate::store::root::store_root::StoreRoot;
 use crate::store::space::SpaceAllocator;
 use crate::sync::Mutex;
 
@@ -86,20 +79,14 @@ pub(crate) struct InheritedOpenFileTracker {
     evicting: Arc<Evictor>,
     meter: Arc<SpaceMeter>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    index: Arc<CheckedIndexLock>,
-    writes: Arc<OpenWriteTable>,
-    errors: Arc<BackgroundErrorLog>,
-    run_state: Arc<StartupRecoveryState>,
-    settings: Arc<StoreSettings>,
-    root: Arc<StoreRoot>,
+    base: Arc<Base>,
 }
 
-tables!(InheritedOpenFileTracker { by_node, listing } except { editor, attributes, capacity, evicting, meter, records, disk, index, writes, errors, settings, root });
+tables!(InheritedOpenFileTracker { by_node, listing } except { editor, attributes, capacity, evicting, meter, records, base });
 
 impl InheritedOpenFileTracker {
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
         evicting: &Arc<Evictor>,
@@ -119,13 +106,7 @@ impl InheritedOpenFileTracker {
             evicting: Arc::clone(evicting),
             meter: Arc::clone(meter),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            index: Arc::clone(&base.index),
-            writes: Arc::clone(&base.writes),
-            errors: Arc::clone(&base.errors),
-            run_state: Arc::clone(&base.run_state),
-            settings: Arc::clone(&base.settings),
-            root: Arc::clone(&base.root),
+            base: Arc::clone(base),
         })
     }
 }

@@ -32,7 +32,7 @@ impl PutSaver {
 impl InheritedOpenFileTracker {
     /// The text that the last daemon saved. An unreadable one counts as empty.
     pub(crate) fn read_saved_puts(&self) -> String {
-        let bytes = read_root_file(&self.root.dir, PUTS_FILE, "the list of puts").ok().flatten();
+        let bytes = read_root_file(&self.base.root.dir, PUTS_FILE, "the list of puts").ok().flatten();
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }
 
@@ -70,8 +70,8 @@ impl InheritedOpenFileTracker {
         let _saving = self.puts.saving.lock();
         let Some(text) = self.puts.unsaved.lock().take() else { return };
         let saved = match text.as_str() {
-            "" => self.root.dir.unlink(PUTS_FILE).map(drop),
-            text => write_root_file(&self.root.dir, PUTS_FILE, text.as_bytes(), false),
+            "" => self.base.root.dir.unlink(PUTS_FILE).map(drop),
+            text => write_root_file(&self.base.root.dir, PUTS_FILE, text.as_bytes(), false),
         };
         if let Err(e) = saved {
             log::debug!("cannot save the list of unfinished puts: {e}");

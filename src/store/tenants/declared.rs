@@ -187,7 +187,7 @@ impl TenantEditor {
     /// Refuses a tenants file that would create a tenant whose reserve (guaranteed space) does not fit the store's quota.
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
         let changes = self.plan_changes_for_tenants_file(file)?;
-        let reserved = self.index.lock().guaranteed_bytes_except(None);
+        let reserved = self.base.index.lock().guaranteed_bytes_except(None);
         check_reserves_fit_store_quota(file, &changes, reserved, self.quotas.quota_bytes())
     }
 
@@ -283,7 +283,7 @@ impl TenantEditor {
     fn remember_file_and_list_unapplied(&self, file: &TenantsFile) -> UnappliedTenantLimits {
         let mut misfits = UnappliedTenantLimits::new();
         *self.declared.lock() = file.tenants.iter().map(|it| (it.tenant.clone(), it.settings)).collect();
-        self.errors.clear_unapplied_limits_errors(None);
+        self.base.errors.clear_unapplied_limits_errors(None);
         for TenantDeclaration { tenant, settings, limits_line, .. } in &file.tenants {
             let Ok(stored) = self.tree.tenant_limits(tenant) else { continue };
             let wanted = stored.overridden_by(settings);
@@ -303,7 +303,7 @@ impl TenantEditor {
                 "tenant {tenant} keeps its stored limits, since {place} the tenants file does not fit: {e}"
             );
             log::warn!("{why}");
-            self.errors.note_error_about(ErrorSubject::Misfit(tenant.clone()), why);
+            self.base.errors.note_error_about(ErrorSubject::Misfit(tenant.clone()), why);
         }
     }
 

@@ -37,7 +37,7 @@ pub(crate) const NEW_TENANT_MODE: u32 = 0o700;
 impl TenantEditor {
     /// Loads the tenants on the disk into the index, and creates `default` if it is missing. Other entries are left alone.
     pub(in crate::store) fn load_tenants(&self) -> Result<()> {
-        for entry in self.disk.tenants_dir().entries()? {
+        for entry in self.base.disk.tenants_dir().entries()? {
             let shown = entry.name.escape_ascii().to_string();
             match Tenant::new(&entry.name) {
                 Ok(tenant) if entry.kind == EntryType::Dir => {
@@ -47,15 +47,15 @@ impl TenantEditor {
             }
         }
         let default = Tenant::default_tenant();
-        if self.index.lock().child(ROOT, DEFAULT_TENANT.as_bytes()).is_none() {
-            self.disk.tenants_dir().ensure_dir(DEFAULT_TENANT, NEW_TENANT_MODE)?;
+        if self.base.index.lock().child(ROOT, DEFAULT_TENANT.as_bytes()).is_none() {
+            self.base.disk.tenants_dir().ensure_dir(DEFAULT_TENANT, NEW_TENANT_MODE)?;
             self.load_tenant_into_index(&default, false)?;
         }
         Ok(())
     }
 
     fn load_tenant_into_index(&self, tenant: &Tenant, is_new: bool) -> Result<NodeId> {
-        let top = self.disk.tenants_dir().open_dir(tenant.as_str())?;
+        let top = self.base.disk.tenants_dir().open_dir(tenant.as_str())?;
         let (epoch, is_pending) = self.latest_removal_epoch(tenant);
         self.check_and_trash_stale_epoch_dirs(tenant, &top, epoch, is_pending)?;
         let make_epoch = || top.ensure_dir(epoch.to_string(), 0o700).map(drop);
@@ -72,9 +72,9 @@ impl TenantEditor {
             }
             made => made.map_err(|e| e.context(format!("data/t/{tenant}")))?,
         }
-        if self.disk.syncs_every_change() {
+        if self.base.disk.syncs_every_change() {
             top.sync()?;
-            self.disk.tenants_dir().sync()?;
+            self.base.disk.tenants_dir().sync()?;
         }
         let attr = shown_attr_of_root_or_tenant_dir(&top)?;
         let limits = TenantLimits::read(&top, tenant)?;
@@ -83,17 +83,17 @@ impl TenantEditor {
         }
         let denied_bits = denied_bits::read(&top)?;
         let writes = read_writes(&top)?;
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let number = index.next_tenant_number();
         // The fence, which admits changes only in the tenant's current epoch, starts at the epoch of the last removal that
         // was applied. A removal that is still pending does not count.
-        let fence = Fence::new(self.root.storage.epoch_of(tenant));
+        let fence = Fence::new(self.base.root.storage.epoch_of(tenant));
         let tenant_epoch = Arc::new(TenantEpoch::new(
-            self.disk.tenants_dir(),
+            self.base.disk.tenants_dir(),
             tenant.clone(),
             number,
             epoch,
-            self.root.shards,
+            self.base.root.shards,
             fence,
         ));
         if is_pending {
@@ -128,7 +128,7 @@ impl TenantEditor {
 
     /// The epoch of the latest removal of a tenant that is applied or pending, and whether one is pending.
     fn latest_removal_epoch(&self, tenant: &Tenant) -> (Epoch, bool) {
-        let applied = self.root.storage.applied().epoch_of(tenant);
+        let applied = self.base.root.storage.applied().epoch_of(tenant);
         let pending = self.removing.lock_closed_scopes().epoch_after_reopening(tenant);
         (pending.unwrap_or(applied).max(applied), pending.is_some())
     }
@@ -182,22 +182,22 @@ impl TenantEditor {
     pub(crate) fn make_tenant(&self, name: &[u8], mode: u32, uid: u32, gid: u32) -> Result<NodeId> {
         let tenant = Tenant::new(name)?;
         let _names = self.removing.lock_tenants();
-        if self.index.lock().child(ROOT, name).is_some() {
+        if self.base.index.lock().child(ROOT, name).is_some() {
             return Err(Error::new(Kind::Exists, format!("tenant {tenant} exists")));
         }
         let epoch = self.latest_removal_epoch(&tenant).0.to_string();
         let made = (|| {
-            let top = self.disk.retry_after_recreating_directories(|| {
-                self.disk.tenants_dir().ensure_dir(name, mode | 0o700)
+            let top = self.base.disk.retry_after_recreating_directories(|| {
+                self.base.disk.tenants_dir().ensure_dir(name, mode | 0o700)
             })?;
             set_root_or_tenant_dir_mode(&top, mode)?;
-            self.disk.chown_unless_daemon_owned(&top, uid, gid)?;
+            self.base.disk.chown_unless_daemon_owned(&top, uid, gid)?;
             top.ensure_dir(&epoch, 0o700)?;
             drop(top);
             self.load_tenant_into_index(&tenant, true)
         })();
         if made.is_err() {
-            let tenants = self.disk.tenants_dir();
+            let tenants = self.base.disk.tenants_dir();
             let undone = tenants.rmdir(format!("{tenant}/{epoch}")).and_then(|_| tenants.rmdir(name));
             if let Err(e) = undone {
                 log::warn!("cannot undo the mkdir of tenant {tenant}, which may exist after a restart: {e}");
@@ -213,7 +213,7 @@ impl TenantEditor {
         }
         let _names = self.removing.lock_tenants();
         let (node, tenant_epoch) = {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             let node = index.child(ROOT, name).ok_or_else(|| Error::new(Kind::NotFound, "no such tenant"))?;
             let tenant_epoch = Arc::clone(&index.tenant_of(node)?.home);
             // Skip this check while a removal has closed the tenant. Its keys are hidden, so "not empty" would
@@ -237,7 +237,7 @@ impl TenantEditor {
             Err(_) => tenant_epoch.fence.unhold(),
         }
         // Wake the requests that had to wait while the tenant was closed to changes.
-        self.events.send(Event::Opened);
+        self.base.events.send(Event::Opened);
         result
     }
 
@@ -245,15 +245,15 @@ impl TenantEditor {
     /// anything refers to it (`Index::forget_tenant`).
     fn forget_tenant(&self, tenant_epoch: &TenantEpoch) {
         let TenantEpoch { tenant, number, .. } = tenant_epoch;
-        self.errors.clear_errors_of_scope(&Scope::Tenant(tenant.clone()));
-        self.errors.clear_unapplied_limits_errors(Some(tenant));
-        self.sizing.forget_tenant(*number);
+        self.base.errors.clear_errors_of_scope(&Scope::Tenant(tenant.clone()));
+        self.base.errors.clear_unapplied_limits_errors(Some(tenant));
+        self.base.sizing.forget_tenant(*number);
         self.evicting.forget_tenant(*number);
     }
 
     /// Deletes an empty tenant from the disk and the index. The caller has blocked changes to it. `node` is its directory.
     fn delete_tenant_if_empty(&self, tenant_epoch: &TenantEpoch, node: NodeId) -> Result<()> {
-        if !self.index.lock().is_tenant_empty(tenant_epoch.number) {
+        if !self.base.index.lock().is_tenant_empty(tenant_epoch.number) {
             return Err(Error::new(Kind::NotEmpty, "the tenant holds keys"));
         }
         let must_sync = self.records.may_lose_changes_with_drive();
@@ -263,9 +263,9 @@ impl TenantEditor {
         self.records.flush_legacy_bucket_deletions()?;
         self.remove_empty_tenant_dirs(tenant_epoch)?;
         if must_sync {
-            self.disk.tenants_dir().sync()?;
+            self.base.disk.tenants_dir().sync()?;
         }
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         index.mark_tenant_removed(tenant_epoch.number);
         index.drop_dir_for_non_path_keys(tenant_epoch.number);
         index.unlink(node, Timespec::now())
@@ -292,7 +292,7 @@ impl TenantEditor {
 
     fn remove_empty_tenant_dirs(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
         // Another program has already deleted the directory.
-        let Some(top) = self.disk.tenants_dir().open_dir_if_any(tenant_epoch.tenant.as_str())? else {
+        let Some(top) = self.base.disk.tenants_dir().open_dir_if_any(tenant_epoch.tenant.as_str())? else {
             return Ok(());
         };
         Self::require_no_foreign_files(tenant_epoch, &top, 0)?;
@@ -307,6 +307,6 @@ impl TenantEditor {
             }
             top.rmdir(&epoch.name)?;
         }
-        self.disk.tenants_dir().rmdir(tenant_epoch.tenant.as_str()).map(drop)
+        self.base.disk.tenants_dir().rmdir(tenant_epoch.tenant.as_str()).map(drop)
     }
 }

@@ -69,7 +69,7 @@ impl TenantEditor {
                     self.store_hash_of_unapplied_limits(&tenant, None);
                 }
                 Err(e) if e.kind() == Kind::UnknownTenant => {
-                    self.errors.clear_unapplied_limits_errors(Some(&tenant))
+                    self.base.errors.clear_unapplied_limits_errors(Some(&tenant))
                 }
                 Err(_) => misfits.push_back((tenant, declared)),
             }

@@ -30,20 +30,20 @@ impl TenantEditor {
             self.records.flush_legacy_bucket_deletions()?;
         }
         // On a full disk, retry with the spare blocks: lowering a quota is a way to free space, so it must work there.
-        self.disk.spare_blocks().release_and_retry_if_disk_full(|| {
+        self.base.disk.spare_blocks().release_and_retry_if_disk_full(|| {
             tenant_epoch.top.with(|top| limits.write(top, &old).and_then(|()| os::sync_file(top)))
         })?;
-        self.index.lock().change_tenant(tenant_epoch.number, |entry| {
+        self.base.index.lock().change_tenant(tenant_epoch.number, |entry| {
             entry.quota_bytes = limits.quota_bytes;
             entry.reserve_bytes = limits.reserve_bytes.unwrap_or(0);
             entry.ttl_seconds = limits.ttl_seconds;
             entry.evict = limits.evict;
         });
         if self.declared_limits(tenant, limits) == Some(limits) {
-            self.errors.clear_unapplied_limits_errors(Some(tenant));
+            self.base.errors.clear_unapplied_limits_errors(Some(tenant));
         }
         if limits.quota_bytes != old.quota_bytes {
-            self.sizing.reset_counts_after_quota_change(Some(tenant_epoch.number));
+            self.base.sizing.reset_counts_after_quota_change(Some(tenant_epoch.number));
         }
         if limits.ttl_seconds != old.ttl_seconds {
             self.lifetimes.ttl_tracking_state().note_tenant_has_ttl();
@@ -56,7 +56,7 @@ impl TenantEditor {
     /// Refuses limits that do not fit what the tenant holds, or the space that is not guaranteed to other tenants.
     pub(in crate::store) fn check_tenant_limits(&self, tenant: &Tenant, limits: TenantLimits) -> Result<()> {
         let number = self.records.tenant_epoch(tenant)?.number;
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let entry = &index.tenants[number as usize];
         let old = TenantLimits::of(entry);
         let pinned = entry.pinned_bytes;

@@ -12,7 +12,7 @@ fn kib(length: usize) -> Vec<u8> {
 #[track_caller]
 fn assert_room(bench: &Bench, room_kib: usize, refusal: Kind) {
     assert_eq!(put(bench, b"new", &kib(room_kib + 4)).unwrap_err().kind(), refusal);
-    assert_eq!(bench.base.counters.evicted_keys(), 0);
+    assert_eq!(bench.counters.evicted_keys(), 0);
     put(bench, b"new", &kib(room_kib)).unwrap();
 }
 
@@ -20,11 +20,11 @@ fn assert_room(bench: &Bench, room_kib: usize, refusal: Kind) {
 #[test]
 fn a_value_that_is_being_published_counts_only_once() {
     let bench = of_size(100);
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let store = Arc::clone(&bench);
     let (tell, told) = std::sync::mpsc::channel();
     fail::cfg_callback("publish.renamed", move || {
-        tell.send(store.base.index.lock().usage_against_store_quota()).unwrap()
+        tell.send(store.index.lock().usage_against_store_quota()).unwrap()
     })
     .unwrap();
     put(&bench, b"large", &kib(60)).unwrap();
@@ -128,7 +128,7 @@ fn small_puts_neither_take_the_room_of_a_large_one_nor_wait_for_it() {
         let published = put(&bench, b"large", &kib(128));
         fail::remove("evict.record");
         published.unwrap();
-        assert_eq!((victims.load(Ordering::Relaxed), bench.base.counters.evicted_keys()), (8, 16));
+        assert_eq!((victims.load(Ordering::Relaxed), bench.counters.evicted_keys()), (8, 16));
         bench.sound();
     }
 }
@@ -147,7 +147,7 @@ fn a_put_lets_a_later_overwrite_go_first_if_it_needs_the_room_of_the_old_value()
         started.get_or_init(|| {
             let writer = Arc::clone(&store);
             let thread = std::thread::spawn(move || put(&writer, b"old", &kib(4)).map(drop));
-            while store.base.index.lock().waiting.positions_of_overwrites(None).next().is_none() {
+            while store.index.lock().waiting.positions_of_overwrites(None).next().is_none() {
                 std::thread::yield_now();
             }
             thread

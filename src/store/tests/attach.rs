@@ -541,7 +541,7 @@ fn eviction_takes_legacy_values_in_order() {
             StoreSettings { quota: quota(1 << 20), policy: PolicyName::Fifo, ..attaching(dir.path(), &[]) };
         let bench = Bench::new(settings);
         let order: Vec<Vec<u8>> = {
-            let index = bench.base.index.lock();
+            let index = bench.index.lock();
             index.order.all().iter().map(|(s, _)| index.at(*s).name.to_vec()).collect()
         };
         if migrated {
@@ -597,7 +597,7 @@ fn no_checkpoint_tells_of_an_attached_directory() {
     let dir = written();
     let mut bench = Bench::new(attaching(dir.path(), &[]));
     bench.mover.copy_mooncake_value_into_store(id_of(&bench, "a", b"one")).unwrap();
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     assert!(!bench.root().join("checkpoint").exists());
     bench.settings = StoreSettings::default();
     bench.reopen();

@@ -372,7 +372,7 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
                 dir.record(Layout::Legacy, &[b"a\0", name].concat(), b"older");
                 put_in(&bench, a, name, b"newer").unwrap();
             }
-            bench.lifecycle.close().unwrap();
+            bench.close().unwrap();
             bench.drop_store();
             let settings = attaching(dir.path(), &[]);
             fail::cfg(step, action).unwrap();

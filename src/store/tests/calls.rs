@@ -154,7 +154,7 @@ fn outcome(operation: Operation, durability: Durability, extras: Extras) -> Tree
 /// and checks it again.
 fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, restart: bool) -> Vec<String> {
     // A value whose own sync fails may have lost data. The next check of the disk deletes it.
-    let health = bench.base.disk.health();
+    let health = bench.disk.health();
     let mut after = after.clone();
     if (health.has_ever_failed() || !health.damaged_values().is_empty()) && done.is_err() {
         while health.is_failed()
@@ -244,7 +244,7 @@ fn an_error_at_any_call_leaves_the_old_state_or_the_new_one_where_all_is_synced(
 /// Like [`rig`], but syncs all values to the disk. A failed sync of the filesystem would delete the unsynced ones.
 fn synced_rig(medium: Medium) -> Bench {
     let bench = rig(medium, Durability::Rename, Extras::ALL);
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+    bench.horizon.sync_filesystem_and_save_time().unwrap();
     bench
 }
 
@@ -253,7 +253,7 @@ fn an_error_at_any_call_of_a_stop_leaves_no_wrong_checkpoint() {
     for nth in 0.. {
         let mut bench = synced_rig(Bench::new);
         let before = tree(&bench);
-        let (closed, calls) = failing(nth, FAULTS[0], || bench.lifecycle.close());
+        let (closed, calls) = failing(nth, FAULTS[0], || bench.close());
         bench.reopen();
         assert!(tree(&bench) == before, "call {nth} of {calls}: {closed:?}");
         bench.sound();
@@ -272,9 +272,9 @@ fn an_error_at_any_call_of_a_start_or_a_stop_loses_nothing() {
             let before = tree(&bench);
             // Every second round starts from a checkpoint, and every third has a failing stop.
             let (_, stop_calls) = if nth % 3 == 2 {
-                failing(nth, fault, || bench.lifecycle.close())
+                failing(nth, fault, || bench.close())
             } else {
-                (bench.lifecycle.close(), usize::MAX)
+                (bench.close(), usize::MAX)
             };
             if nth % 2 == 1 {
                 std::fs::remove_file(bench.root().join("checkpoint")).ok();

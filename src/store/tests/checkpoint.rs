@@ -36,7 +36,7 @@ fn rich() -> Bench {
 
 /// Returns what a start must restore besides the tree: the eviction order, attributes and totals.
 fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
-    let index = store.base.index.lock();
+    let index = store.index.lock();
     let named = |slot| {
         let tenant = index.tenant_of(index.id_of(slot)).unwrap().home.tenant.to_string();
         (tenant, index.key_of(slot).unwrap())
@@ -58,7 +58,7 @@ fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
 
 /// The directories' times, which only a checkpoint restores exactly.
 fn times(store: &Store) -> Vec<Timespec> {
-    let index = store.base.index.lock();
+    let index = store.index.lock();
     let named = index.linked_slots().filter(|s| !index.is_dir_for_non_path_keys(*s));
     let mut times: Vec<_> = named.filter_map(|s| Some(index.at(s).dir.as_ref()?.attr.mtime)).collect();
     times.sort();
@@ -66,7 +66,7 @@ fn times(store: &Store) -> Vec<Timespec> {
 }
 
 fn scanned(store: &Store) -> u64 {
-    store.base.counters.scanned.load(Ordering::Relaxed)
+    store.counters.scanned.load(Ordering::Relaxed)
 }
 
 fn checkpoint(bench: &Bench) -> PathBuf {
@@ -86,7 +86,7 @@ struct Left(Vec<u8>, Vec<u8>);
 
 impl Left {
     fn by(bench: &mut Bench) -> Left {
-        bench.lifecycle.close().unwrap();
+        bench.close().unwrap();
         bench.drop_store();
         Left(fs::read(checkpoint(bench)).unwrap(), mark(bench).unwrap())
     }
@@ -252,7 +252,7 @@ fn a_checkpoint_of_another_store_or_format_file_is_not_believed() {
     let before = tree(&bench);
     let own = Left::by(&mut bench);
     let other = bench.dir.path().join("other");
-    open_store(&other, &bench.settings).unwrap().lifecycle.close().unwrap();
+    open_store(&other, &bench.settings).unwrap().close().unwrap();
     let file = fs::read(other.join(layout::CHECKPOINT)).unwrap();
     let theirs = os::xattr_get(File::open(other.join("data")).unwrap(), MARK, 64).unwrap().unwrap();
     Left(vec![], theirs).put_back(&bench, &file);
@@ -276,7 +276,7 @@ fn a_checkpoint_from_before_a_removal_is_not_believed() {
     for scope in scopes {
         let mut bench = rich();
         let before = tree(&bench);
-        bench.lifecycle.close().unwrap();
+        bench.close().unwrap();
         bench.drop_store();
         let root = StoreRoot::lock(&bench.root()).unwrap();
         root.storage().mark(&scope, Generation(9), 0).unwrap();
@@ -296,19 +296,19 @@ fn a_removal_that_came_after_the_stop_costs_no_scan() {
     let retained = put(&bench, b"retained", b"v").unwrap();
     bench.attributes.set_retention(retained, 3600).unwrap();
     let others: BTreeMap<_, _> = tree(&bench).into_iter().filter(|((of, _), _)| of != "a").collect();
-    let usage = bench.base.index.lock().usage;
-    bench.lifecycle.close().unwrap();
+    let usage = bench.index.lock().usage;
+    bench.close().unwrap();
     bench.drop_store();
     let pending = [of_tenant("a", 4)];
     let store = open_pending(&bench.root(), &bench.settings, &pending).unwrap();
     assert_eq!((of(&store, "a").len(), scanned(&store)), (0, 0));
     assert_eq!((tree(&store), store.tree.check_index_consistency()), (others, vec![]));
-    assert_eq!(store.base.index.lock().usage, usage);
+    assert_eq!(store.index.lock().usage, usage);
     let retained = store.records.child(default_dir(&store), b"retained").unwrap();
     assert!(store.lifetimes.retention_seconds_left(retained).is_some());
     assert_eq!(status_of(&store, "a").1, "removing");
     let before = state(&store);
-    store.lifecycle.close().unwrap();
+    store.close().unwrap();
     drop(store);
     let store = open_pending(&bench.root(), &bench.settings, &pending).unwrap();
     assert_eq!((state(&store), scanned(&store)), (before, 0));
@@ -332,15 +332,15 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
             }
             _ => bench.removing.remove(&removal).unwrap(),
         }
-        let usage = bench.base.index.lock().usage;
+        let usage = bench.index.lock().usage;
         Left::by(&mut bench);
         let store = open_pending(&bench.root(), &bench.settings, std::slice::from_ref(&removal)).unwrap();
-        assert_eq!((scanned(&store), store.base.index.lock().usage), (0, usage), "{stage}");
+        assert_eq!((scanned(&store), store.index.lock().usage), (0, usage), "{stage}");
         assert_eq!((tree(&store), store.tree.check_index_consistency()), (others.clone(), vec![]), "{stage}");
         store.removing.remove(&removal).unwrap();
         store.removing.open_scope(&removal.scope, removal.generation).unwrap();
         store.removing.empty_trash().unwrap();
-        assert_eq!((tree(&store), store.base.index.lock().hidden.bytes), (others, 0), "{stage}");
+        assert_eq!((tree(&store), store.index.lock().hidden.bytes), (others, 0), "{stage}");
         assert_sound(&store);
     }
 }
@@ -392,7 +392,7 @@ fn a_stop_writes_the_times_of_several_directories_at_once() {
     fail::cfg_callback("checkpoint.times", wait).unwrap();
     let store = Arc::clone(&bench);
     let waiting = std::thread::scope(|threads| {
-        threads.spawn(|| store.lifecycle.close().unwrap());
+        threads.spawn(|| store.close().unwrap());
         let waiting =
             (0..2).filter(|_| arrivals.recv_timeout(std::time::Duration::from_secs(30)).is_ok()).count();
         drop(held);
@@ -409,7 +409,7 @@ fn a_value_that_is_being_edited_costs_no_scan_unless_the_list_of_open_files_is_l
         let mut bench = rich();
         let id = bench.records.find_key(&tenant("default"), &key(b"one")).unwrap().unwrap();
         let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
-        bench.lifecycle.close().unwrap();
+        bench.close().unwrap();
         assert_eq!(mark(&bench).map(|mark| mark[16..].to_vec()), has_handles.then(|| vec![2]));
         file.set_len(1).unwrap();
         let file = (!is_closed_meanwhile).then_some(file);
@@ -432,7 +432,7 @@ fn a_value_that_is_being_edited_costs_no_scan_unless_the_list_of_open_files_is_l
 fn nothing_changes_behind_a_checkpoint() {
     let mut bench = rich();
     let mut staged = stage(&bench, default_dir(&bench), b"late", b"late").unwrap();
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     let refused = |e: crate::error::Error| assert_eq!(e.kind(), Kind::Busy);
     refused(bench.writer.publish(&mut staged, false).unwrap_err());
     refused(put(&bench, b"new", b"new").unwrap_err());
@@ -469,7 +469,7 @@ fn what_somebody_takes_from_a_stopped_store_is_a_miss() {
     ];
     for (n, change) in changes.iter().enumerate() {
         bench.open();
-        bench.lifecycle.close().unwrap();
+        bench.close().unwrap();
         bench.drop_store();
         change(&bench).unwrap();
         bench.open();

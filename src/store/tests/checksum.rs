@@ -34,7 +34,7 @@ fn flip(path: &Path) {
 }
 
 fn quarantined(bench: &Bench) -> u64 {
-    bench.base.counters.quarantined.load(Ordering::Relaxed)
+    bench.counters.quarantined.load(Ordering::Relaxed)
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_checksum_that_was_made_before_another_edit_is_not_used() {
     let bench = with_checksums();
     let id = put(&bench, b"k", b"old").unwrap();
     let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
-    let edits = bench.base.writes.edit_count_of(id);
+    let edits = bench.writes.edit_count_of(id);
     let stale = ChecksumComputedWithoutLock { value: read_sum(&file).unwrap().0, size_bytes: 3, edits };
     let (other, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     other.write_all_at(b"new", 0).unwrap();
@@ -262,11 +262,8 @@ fn one_crash_causes_one_scan() {
     put(&bench, b"new", b"0123456789").unwrap();
     for _ in 0..2 {
         bench.close_and_reopen();
-        assert!(bench.base.run_state.is_from_checkpoint());
-        assert!(
-            bench.base.run_state.was_last_stop_unclean(),
-            "an older release, which scans, must verify too"
-        );
+        assert!(bench.run_state.is_from_checkpoint());
+        assert!(bench.run_state.was_last_stop_unclean(), "an older release, which scans, must verify too");
         let is_unverified = |name: &str| {
             bench.reader.needs_verification_before_use(
                 bench.records.child(default_dir(&bench), name.as_bytes()).unwrap(),

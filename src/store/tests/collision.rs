@@ -54,7 +54,7 @@ fn the_first_is_gone_for_whoever_holds_its_node() {
     let it = Colliding::new();
     let a = put(&it.0, A, b"a").unwrap();
     it.0.tree.add_reference(a).unwrap();
-    let events = it.0.base.events.subscribe();
+    let events = it.0.events.subscribe();
     put(&it.0, B, b"b").unwrap();
     let Ok(super::super::Event::Gone { node, name, .. }) = events.try_recv() else { panic!("no event") };
     assert_eq!((node, &*name), (a, A));
@@ -82,7 +82,7 @@ fn removing_the_shadowed_key_leaves_the_other() {
 fn evicting_takes_one_of_two_colliding_keys_once() {
     let it = shadowed();
     it.0.evicting.evict_to_percent(0);
-    assert_eq!((get(&it.0, B), it.0.base.counters.evicted_keys()), (None, 1));
+    assert_eq!((get(&it.0, B), it.0.counters.evicted_keys()), (None, 1));
     it.0.sound();
 }
 
@@ -117,5 +117,5 @@ fn accounting_is_right_after_a_restart() {
     it.0.close_and_reopen();
     assert_eq!(names(&it.0), ["collide-b"]);
     only_b(&it);
-    assert_eq!(it.0.base.counters.quarantined.load(Ordering::Relaxed), 0);
+    assert_eq!(it.0.counters.quarantined.load(Ordering::Relaxed), 0);
 }

@@ -47,9 +47,8 @@ fn a_copy_has_the_values_that_the_original_has() {
     for (machine, kept) in [(None, &["new", "old"][..]), (Some("another"), &["old"])] {
         let mut bench = Bench::new(StoreSettings::default());
         put(&bench, b"old", b"old").unwrap();
-        bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+        bench.horizon.sync_filesystem_and_save_time().unwrap();
         while bench
-            .base
             .horizon
             .must_sync_before_publishing(&bench.writer.create_unlinked_probe_file().unwrap())
             .unwrap()

@@ -61,7 +61,7 @@ impl Rig {
         operation(&self.bench).unwrap();
         fail::remove(step);
         let store = open_when_free(&dir.path().join("store"), &self.bench.settings).expect(step);
-        assert_eq!(store.base.counters.quarantined.load(Ordering::Relaxed), 0, "{step}");
+        assert_eq!(store.counters.quarantined.load(Ordering::Relaxed), 0, "{step}");
         assert_sound(&store);
         (dir, store)
     }
@@ -110,10 +110,10 @@ fn a_failed_step_before_the_commit_changes_nothing() {
         for step in *steps {
             for operation in *operations {
                 let mut rig = Rig::new();
-                let before = (tree(&rig.bench), rig.bench.base.index.lock().node_count());
+                let before = (tree(&rig.bench), rig.bench.index.lock().node_count());
                 rig.failing(step, operation);
                 assert_eq!(before.0, tree(&rig.bench), "{step}");
-                assert_eq!(before.1, rig.bench.base.index.lock().node_count(), "{step}: nodes leak");
+                assert_eq!(before.1, rig.bench.index.lock().node_count(), "{step}: nodes leak");
                 rig.bench.sound();
                 rig.bench.reopen();
                 assert_eq!(before.0, tree(&rig.bench), "{step}: after a restart");
@@ -191,11 +191,11 @@ fn a_victim_that_fails_is_kept_and_the_next_one_goes() {
     rig.bench.evicting.evict_to_percent(0);
     assert_eq!(tree(&rig.bench), before);
     rig.bench.sound();
-    assert_eq!(rig.bench.base.counters.eviction_errors.load(Ordering::Relaxed), 3);
+    assert_eq!(rig.bench.counters.eviction_errors.load(Ordering::Relaxed), 3);
     fail::cfg("evict.record", "1*return->off").unwrap();
     rig.bench.evicting.evict_to_percent(0);
     fail::remove("evict.record");
-    assert_eq!((tree(&rig.bench).len(), rig.bench.base.counters.evicted_keys()), (1, 2));
+    assert_eq!((tree(&rig.bench).len(), rig.bench.counters.evicted_keys()), (1, 2));
     rig.bench.sound();
     rig.bench.reopen();
     rig.bench.sound();

@@ -127,8 +127,8 @@ fn a_create_that_the_disk_refuses_evicts_one_key_and_is_tried_again() {
 fn a_shortage_that_is_over_costs_one_measurement_and_no_key() {
     let Quiet(bench) = &Quiet::new(StoreSettings::default());
     put(bench, b"k", &VALUE).unwrap();
-    let space = bench.base.disk.measure_usable_space().unwrap();
-    bench.base.disk.free_space_samples().record_sample(&os::FsSpace { available_bytes: 0, ..space });
+    let space = bench.disk.measure_usable_space().unwrap();
+    bench.disk.free_space_samples().record_sample(&os::FsSpace { available_bytes: 0, ..space });
     assert_eq!(count("statfs", || stage(bench, default_dir(bench), b"new", b"").unwrap()), 1);
     assert_eq!(names(bench), ["k"]);
 }

@@ -25,7 +25,7 @@ fn fill(store: &Arc<Store>, dir: NodeId, keys: std::ops::Range<u32>) {
 #[test]
 fn only_the_tenants_of_the_refused_user_pay_and_none_below_its_reserve() {
     let bench = of_size(100_000);
-    if bench.base.disk.records_share_one_filesystem_quota() {
+    if bench.disk.records_share_one_filesystem_quota() {
         return eprintln!("skipped: a quota for each user needs root, and another filesystem than btrfs");
     }
     for (name, uid, keys) in [("other", 1000, 20), ("large", 2000, 16), ("writer", 2000, 0)] {
@@ -35,7 +35,7 @@ fn only_the_tenants_of_the_refused_user_pay_and_none_below_its_reserve() {
     let keys = || ["other", "large"].map(|name| bench.quotas.usage(Some(&tenant(name))).1);
     write_under_quota(&bench, "writer", 35 * 64).unwrap();
     assert_eq!(keys(), [20, 12]);
-    assert!(!bench.base.disk.has_ample_free_space(), "the daemon must see every write");
+    assert!(!bench.disk.has_ample_free_space(), "the daemon must see every write");
     assert_eq!(write_under_quota(&bench, "writer", 0).unwrap_err().errno(), libc::EDQUOT);
     assert_eq!(keys(), [20, 6]);
 }

@@ -40,7 +40,7 @@ fn lost_beside(policy: PolicyName, make_room: fn(&Bench, NodeId)) -> Vec<String>
             put_in(&bench, dir, format!(".tmp{name}").as_bytes(), &VALUE).unwrap();
         }
         make_room(&bench, dir);
-        assert!(bench.base.counters.evicted_keys() > 0, "{policy:?}");
+        assert!(bench.counters.evicted_keys() > 0, "{policy:?}");
         let lost = names.into_iter().filter(|name| !rename(&bench, dir, &format!(".tmp{name}"), name));
         let lost = lost.collect();
         bench.sound();

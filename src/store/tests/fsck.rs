@@ -40,7 +40,7 @@ fn store(checksum: Checksum) -> Bench {
     bench.namespace.make_dir(dir, b"d", owner()).unwrap();
     bench.namespace.rename((dir, b"c"), (dir, b"renamed"), os::RenameHow::Replace, None).unwrap();
     bench.namespace.unlink(dir, b"b").unwrap();
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     bench.drop_store();
     bench
 }
@@ -81,7 +81,7 @@ fn found_and_repaired(bench: &mut Bench, what: FsckIssue, path: &str, key: Optio
     bench.open();
     bench.sound();
     assert_eq!(get(bench, b"renamed").unwrap(), b"0123456789");
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     bench.drop_store();
 }
 
@@ -402,9 +402,9 @@ fn a_repair_sends_the_next_start_to_the_disk() {
     for (options, scanned) in [(LOOK, 0), (REPAIR, 5)] {
         checked(&bench, options);
         bench.open();
-        assert_eq!(bench.base.counters.scanned.load(Ordering::Relaxed), scanned, "{options:?}");
+        assert_eq!(bench.counters.scanned.load(Ordering::Relaxed), scanned, "{options:?}");
         bench.sound();
-        bench.lifecycle.close().unwrap();
+        bench.close().unwrap();
         bench.drop_store();
     }
 }

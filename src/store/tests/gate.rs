@@ -94,11 +94,7 @@ fn a_start_that_fails_names_the_file_and_can_be_repeated() {
             rig.open().unwrap();
             rig.is_whole(step);
             rig.bench.reopen();
-            assert_eq!(
-                rig.bench.base.counters.quarantined.load(Ordering::Relaxed),
-                0,
-                "{step}: counted twice"
-            );
+            assert_eq!(rig.bench.counters.quarantined.load(Ordering::Relaxed), 0, "{step}: counted twice");
             rig.is_whole(step);
         }
     }
@@ -143,12 +139,12 @@ fn at_step(rig: &mut Rig, step: &str, operation: impl FnOnce(&mut Rig)) -> bool 
     let store = open_when_free(&dir.path().join("store"), &rig.bench.settings).expect(step);
     assert_eq!(tree(&store), rig.sound, "{step}");
     assert_sound(&store);
-    store.base.counters.scanned.load(Ordering::Relaxed) == 0
+    store.counters.scanned.load(Ordering::Relaxed) == 0
 }
 
 #[test]
 fn a_kill_at_any_step_of_a_stop_or_a_start_is_believed_for_what_it_is() {
-    let close = |rig: &mut Rig| rig.bench.lifecycle.close().unwrap();
+    let close = |rig: &mut Rig| rig.bench.close().unwrap();
     for (step, believed) in [
         ("checkpoint.begin", false),
         ("checkpoint.write", false),
@@ -159,7 +155,7 @@ fn a_kill_at_any_step_of_a_stop_or_a_start_is_believed_for_what_it_is() {
     }
     for (step, believed) in [("checkpoint.unmark", true), ("checkpoint.unmarked", false)] {
         let mut rig = Rig::new();
-        rig.bench.lifecycle.close().unwrap();
+        rig.bench.close().unwrap();
         rig.bench.drop_store();
         assert_eq!(at_step(&mut rig, step, |rig| rig.open().unwrap()), believed, "{step}");
         // The start has removed the xattr that marks a clean stop, so the next start scans and finds later changes.
@@ -179,10 +175,10 @@ fn a_stop_that_fails_leaves_nothing_to_believe() {
     for step in ["checkpoint.begin", "checkpoint.write", "checkpoint.mark"] {
         let mut rig = Rig::new();
         fail::cfg(step, "return").unwrap();
-        assert!(rig.bench.lifecycle.close().unwrap_err().to_string().contains(step));
+        assert!(rig.bench.close().unwrap_err().to_string().contains(step));
         fail::remove(step);
         rig.bench.reopen();
-        assert_eq!(rig.bench.base.counters.scanned.load(Ordering::Relaxed), 21, "{step}");
+        assert_eq!(rig.bench.counters.scanned.load(Ordering::Relaxed), 21, "{step}");
         rig.is_whole(step);
     }
 }
@@ -193,7 +189,7 @@ fn a_stop_that_fails_leaves_nothing_to_believe() {
 fn a_start_that_cannot_take_the_mark_away_is_refused() {
     for step in ["checkpoint.unmark", "checkpoint.unmarked"] {
         let mut rig = Rig::new();
-        rig.bench.lifecycle.close().unwrap();
+        rig.bench.close().unwrap();
         rig.bench.drop_store();
         fail::cfg(step, "return").unwrap();
         assert!(rig.open().unwrap_err().to_string().contains(step));

@@ -28,7 +28,7 @@ fn child(bench: &Bench, name: &[u8]) -> NodeId {
 fn allocations_are_judged_by_all_that_is_written() {
     let bench = of_size(1024);
     put(&bench, b"k", b"value").unwrap();
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let begin = |name| stage(&bench, default_dir(&bench), name, b"").unwrap();
     let first = begin(b"a");
     let second = begin(b"b");
@@ -130,7 +130,7 @@ fn a_deleted_value_counts_only_until_its_close_in_a_store_that_has_lent() {
 }
 
 fn deleted_values_count_until_their_close(bench: &Bench) {
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let mut open = Vec::new();
     for n in 0..5_u8 {
         let node = put(bench, &[b'a' + n], &VALUE).unwrap();
@@ -139,10 +139,10 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
             bench.reader.open_value(node, None, ReadFrom::PageCache).unwrap().unwrap(),
         ));
         // The kernel keeps a reference to the node of an open file.
-        bench.base.index.lock().retain(node).unwrap();
+        bench.index.lock().retain(node).unwrap();
         bench.namespace.unlink(default_dir(bench), &[b'a' + n]).unwrap();
         bench.records.account_for_open_deleted_records(usize::MAX);
-        bench.base.index.lock().release(node, 1);
+        bench.index.lock().release(node, 1);
     }
     assert_eq!(bench.quotas.usage(None), (0, 0, 256 * KIB));
     let refused = put(bench, b"f", b"small").unwrap_err();
@@ -168,7 +168,7 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
 #[test]
 fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
     let bench = of_size(256);
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let mut whole = stage(&bench, default_dir(&bench), b"a", &[7; 160 << 10]).unwrap();
     bench.watch.sample_writes();
     let other = stage(&bench, default_dir(&bench), b"b", &[8; 64 << 10]).unwrap();
@@ -189,7 +189,7 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
 #[test]
 fn free_space_is_not_looked_for_in_what_is_open() {
     let bench = of_size(1024);
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
     let open = bench.tree.count_as_open(nodes[0]);
     assert_eq!(bench.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 1);
@@ -217,7 +217,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     // The running store refuses such a quota, but a start still accepts it from the mount's settings.
     bench.settings.quota = Quota { size_bytes: Some(32 * KIB), ..bench.settings.quota };
     bench.reopen();
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let a = child(&bench, b"a");
     let (file, _) = bench.begin_changing_edit(a).unwrap().unwrap();
     (&*file).write_all(b"in place").unwrap();
@@ -234,7 +234,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
 #[test]
 fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
     let bench = of_size(512);
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     for name in [b"a", b"b", b"c"] {
         let node = put(&bench, name, &VALUE).unwrap();
         bench.attributes.set_pinned(node, true).unwrap();
@@ -283,13 +283,13 @@ fn writers_outlive_their_daemon() {
         assert_eq!(get(&bench, b"log").unwrap(), value);
     }
     drop((file, staged));
-    while !bench.base.writes.mark_sampler_idle_if_no_writes() {
+    while !bench.writes.mark_sampler_idle_if_no_writes() {
         bench.survivors.release_closed_and_count_unlinked();
     }
     bench.sound();
     bench.close_and_reopen();
     assert_eq!(get(&bench, b"log").unwrap(), b"0123moremore");
-    assert_eq!(bench.base.counters.scanned.load(Ordering::Relaxed), 0, "there was nothing to look for");
+    assert_eq!(bench.counters.scanned.load(Ordering::Relaxed), 0, "there was nothing to look for");
 }
 
 /// A value does not expire while it is edited, also if its editor has been idle since an earlier daemon.
@@ -302,7 +302,7 @@ fn an_idle_edit_outlives_its_daemon_and_its_time_to_live() {
     file.set_modified(std::time::UNIX_EPOCH).unwrap();
     bench.close_and_reopen();
     bench.evicting.scan_deadlines_and_delete_expired(TimeSlice::endless());
-    assert_eq!((names(&bench), bench.base.writes.in_place_edits().len()), (vec!["log".to_owned()], 1));
+    assert_eq!((names(&bench), bench.writes.in_place_edits().len()), (vec!["log".to_owned()], 1));
 }
 
 /// If an edit outgrows the quota while no daemon runs, the next start evicts that key and no other.

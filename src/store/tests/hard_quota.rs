@@ -101,6 +101,6 @@ fn a_truncated_file_keeps_the_grant_for_its_rest_and_its_attributes() {
                 os::truncate(file, size_bytes)
             })
             .unwrap();
-        assert_eq!(bench.base.index.lock().usage_against_store_quota().bytes, size_bytes + 4096);
+        assert_eq!(bench.index.lock().usage_against_store_quota().bytes, size_bytes + 4096);
     }
 }

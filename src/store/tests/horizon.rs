@@ -33,7 +33,6 @@ fn noted(bench: &Bench) -> (String, String) {
 /// predate that sync, so the store would sync the value individually.
 fn pass_horizon(bench: &Bench) {
     while bench
-        .base
         .horizon
         .must_sync_before_publishing(&bench.writer.create_unlinked_probe_file().unwrap())
         .unwrap()
@@ -53,7 +52,7 @@ fn cut_off(bench: &mut Bench) {
 fn what_was_not_synced_is_gone_after_a_loss_of_power_and_only_then() {
     let mut bench = bench(StoreSettings::default());
     put(&bench, b"synced", b"old").unwrap();
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+    bench.horizon.sync_filesystem_and_save_time().unwrap();
     pass_horizon(&bench);
     put(&bench, b"new", b"value").unwrap();
     bench.namespace.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
@@ -70,7 +69,7 @@ fn what_was_not_synced_is_gone_after_a_loss_of_power_and_only_then() {
     assert_eq!(sorted(&bench), ["dir", "synced"]);
     // A clean stop syncs everything.
     put(&bench, b"new", b"value").unwrap();
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     cut_off(&mut bench);
     assert_eq!(sorted(&bench), ["dir", "new", "synced"]);
 }
@@ -99,7 +98,7 @@ fn what_is_synced_by_itself_or_has_a_checksum_is_kept() {
 #[test]
 fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     let mut bench = bench(StoreSettings::default());
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+    bench.horizon.sync_filesystem_and_save_time().unwrap();
     pass_horizon(&bench);
     let before = noted(&bench);
     let dir = default_dir(&bench);
@@ -164,7 +163,7 @@ fn a_change_of_durability_believes_no_more_than_was_synced() {
             (Durability::Rename, b"rename"),
         ] {
             if clean {
-                bench.lifecycle.close().unwrap();
+                bench.close().unwrap();
             }
             bench.settings.durability = durability;
             bench.reopen();
@@ -185,9 +184,9 @@ fn who_writes_longer_than_the_horizon_rests_is_synced() {
     let bench = bench(StoreSettings::default());
     pass_horizon(&bench);
     let staged = stage(&bench, default_dir(&bench), b"slow", b"value").unwrap();
-    assert!(!bench.base.horizon.must_sync_before_publishing(staged.file()).unwrap());
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
-    assert!(bench.base.horizon.must_sync_before_publishing(staged.file()).unwrap());
+    assert!(!bench.horizon.must_sync_before_publishing(staged.file()).unwrap());
+    bench.horizon.sync_filesystem_and_save_time().unwrap();
+    assert!(bench.horizon.must_sync_before_publishing(staged.file()).unwrap());
 }
 
 /// After a power loss, an edited file's length may differ from the length in its attribute. The start must then trust
@@ -196,14 +195,14 @@ fn who_writes_longer_than_the_horizon_rests_is_synced() {
 fn a_value_that_was_edited_has_the_length_of_its_file() {
     let mut bench = bench(StoreSettings::default());
     put(&bench, b"k", b"value").unwrap();
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+    bench.horizon.sync_filesystem_and_save_time().unwrap();
     bench.drop_store();
     let file = std::fs::OpenOptions::new().write(true).open(bench.record(b"k")).unwrap();
     file.write_all_at(b"more", 5).unwrap();
     bench.open();
     assert_eq!(get(&bench, b"k"), None, "nothing but a loss of power explains it");
     put(&bench, b"k", b"value").unwrap();
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+    bench.horizon.sync_filesystem_and_save_time().unwrap();
     bench.drop_store();
     let file = std::fs::OpenOptions::new().write(true).open(bench.record(b"k")).unwrap();
     file.write_all_at(b"more", 5).unwrap();

@@ -13,7 +13,7 @@ use crate::format::record::{Record, XATTR};
 use crate::ledger::Pending;
 use crate::os;
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::importing::copying::{ImportOptions, ImportSummary};
+use crate::store::importing::copying::{ImportOptions, ImportSummary, import};
 use crate::store::mooncake::entry::Layout;
 use crate::store::mooncake::tenant_map::TenantMap;
 use crate::store::mooncake::tree::Tree;
@@ -28,7 +28,7 @@ fn quota(size_bytes: Option<u64>, max_keys: Option<u64>) -> StoreSettings {
 
 fn import_from(store: &Arc<Store>, dir: &Path, replace: bool) -> Result<ImportSummary> {
     let tree = Tree::open(dir, Path::new(FSDIR), TenantMap::default())?;
-    store.importer.import(&tree, ImportOptions { replace }, &mut |_, _, _| {})
+    import(&store, &tree, ImportOptions { replace }, &mut |_, _, _| {})
 }
 
 /// Imports `dir` and asserts that no problem is reported. Returns the counts of imported and already present values.
@@ -83,7 +83,7 @@ fn what_the_released_program_wrote_arrives_and_is_there() {
     assert_eq!(import_all(&bench, &dir), (0, 26));
     bench.close_and_reopen();
     assert_the_26(&bench);
-    assert_eq!(bench.base.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), 0);
+    assert_eq!(bench.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), 0);
     let served = tree(&bench);
     bench.reopen();
     assert_eq!(tree(&bench), served, "the disk says otherwise than the checkpoint");
@@ -180,7 +180,7 @@ fn nothing_is_evicted_and_what_cannot_fit_is_refused_at_once() {
         let refused = import_from(&bench, dir.path(), false).unwrap_err();
         assert_eq!(refused.kind(), kind);
         assert!(refused.to_string().contains("nothing is evicted"), "{refused}");
-        assert_eq!((names(&bench), bench.base.counters.evicted_keys()), (vec!["ours".to_owned()], 0));
+        assert_eq!((names(&bench), bench.counters.evicted_keys()), (vec!["ours".to_owned()], 0));
         bench.sound();
     }
     let bench = Bench::new(settings());
@@ -199,12 +199,12 @@ fn a_store_that_is_over_its_quota_loses_nothing_to_an_import() {
     for n in 0..20 {
         put(&bench, format!("ours{n}").as_bytes(), &[n; 4096]).unwrap();
     }
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     bench.settings = quota(Some(40 << 10), None);
     bench.reopen();
     assert_eq!(import_from(&bench, dir.path(), false).unwrap_err().kind(), Kind::NoSpace);
     bench.evicting.evict_to_percent(10);
-    assert_eq!((bench.quotas.usage(None).1, bench.base.counters.evicted_keys()), (20, 0));
+    assert_eq!((bench.quotas.usage(None).1, bench.counters.evicted_keys()), (20, 0));
     bench.sound();
 }
 
@@ -226,11 +226,11 @@ fn an_import_that_runs_out_of_room_keeps_what_it_has() {
     assert!(ended.to_string().contains("run it again"), "{ended}");
     bench.sound();
     let kept = bench.quotas.usage(None).1;
-    assert!((1..20).contains(&kept) && bench.base.counters.evicted_keys() == 0);
-    bench.lifecycle.close().unwrap();
+    assert!((1..20).contains(&kept) && bench.counters.evicted_keys() == 0);
+    bench.close().unwrap();
     bench.settings = settings();
     bench.reopen();
-    assert_eq!(bench.base.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), kept);
+    assert_eq!(bench.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), kept);
     assert_eq!(import_all(&bench, dir.path()), (20 - kept, kept));
     bench.sound();
 }
@@ -351,7 +351,7 @@ fn what_comes_or_changes_behind_an_import_is_told() {
                 .to_vec();
         }
     };
-    let summary = bench.importer.import(&tree, ImportOptions::default(), write).unwrap();
+    let summary = import(&bench, &tree, ImportOptions::default(), write).unwrap();
     written.sort();
     assert_eq!((summary.imported, summary.left()), (12, 2));
     assert_eq!(

@@ -38,11 +38,11 @@ impl Large {
     fn new(are_pathless: bool) -> Large {
         let bench = Bench::in_memory(StoreSettings::default());
         // Stop background eviction, which would evict these keys, although they have no records.
-        bench.lifecycle.stop_periodic_threads();
+        bench.stop_periodic_threads();
         drop(bench.keeper.keeper_rounds.lock());
         let top = bench.make_own_tenant(b"large", 0o755).unwrap();
-        let dir = if are_pathless { bench.base.index.lock().tenant_of(top).unwrap().unspelled } else { top };
-        let keys = (0..KEYS).map(|n| add(&mut bench.base.index.lock(), dir, &format!("{n}"), None)).collect();
+        let dir = if are_pathless { bench.index.lock().tenant_of(top).unwrap().unspelled } else { top };
+        let keys = (0..KEYS).map(|n| add(&mut bench.index.lock(), dir, &format!("{n}"), None)).collect();
         let large = Large { bench, top, keys };
         large.assert_short("the growth of the tables");
         large
@@ -50,23 +50,23 @@ impl Large {
 
     #[track_caller]
     fn assert_short(&self, work: &str) {
-        let accesses = self.bench.base.index.longest_hold.swap(0, Ordering::Relaxed);
+        let accesses = self.bench.index.longest_hold.swap(0, Ordering::Relaxed);
         assert!((1..MOST_ACCESSES).contains(&accesses), "{work}: {accesses} accesses under one hold");
     }
 
     fn number(&self, dir: NodeId) -> u32 {
-        self.bench.base.index.lock().at(dir.slot()).tenant
+        self.bench.index.lock().at(dir.slot()).tenant
     }
 
     /// Repeats a search for a victim until it has an answer.
     fn victim(&self, tenant: Option<u32>) -> Search {
-        let mut searches = (0..KEYS).map(|_| self.bench.base.index.lock().victim_of(tenant, None, &[]));
+        let mut searches = (0..KEYS).map(|_| self.bench.index.lock().victim_of(tenant, None, &[]));
         searches.find(|search| *search != Search::Again).expect("the search gets nowhere")
     }
 
     fn add_to_default(&self, name: &str) -> NodeId {
         let default = default_dir(&self.bench);
-        add(&mut self.bench.base.index.lock(), default, name, None)
+        add(&mut self.bench.index.lock(), default, name, None)
     }
 }
 
@@ -89,16 +89,16 @@ fn walks_over_all_keys_release_the_lock() {
     large.assert_short("the check against the disk");
     assert_eq!(bench.tree.list(*top, KEYS as u64 / 2, 128).unwrap().len(), 128);
     large.assert_short("a listing");
-    let attr = bench.base.index.lock().dir(*top).unwrap().attr;
-    let last = add(&mut bench.base.index.lock(), *top, "last", Some(Directory::new(attr, false)));
-    assert_eq!(bench.base.index.subdirectories(*top), [last]);
+    let attr = bench.index.lock().dir(*top).unwrap().attr;
+    let last = add(&mut bench.index.lock(), *top, "last", Some(Directory::new(attr, false)));
+    assert_eq!(bench.index.subdirectories(*top), [last]);
     large.assert_short("the search for subdirectories");
     bench.records.note_bits_denied_by_loaded_directories().unwrap();
     large.assert_short("the search for closed directories");
-    assert!(bench.base.index.lock().subtree(*top, limits::NODES_VISITED_PER_LOCK).is_err());
+    assert!(bench.index.lock().subtree(*top, limits::NODES_VISITED_PER_LOCK).is_err());
     large.assert_short("a subtree that is too large");
     let life = KeyExpiryData { changed: Timespec::now(), own_seconds: Some(3600) };
-    keys.iter().for_each(|id| _ = bench.base.index.lock().note_life(*id, life));
+    keys.iter().for_each(|id| _ = bench.index.lock().note_life(*id, life));
     large.assert_short("the growth of the expiry queue");
 }
 
@@ -106,10 +106,10 @@ fn walks_over_all_keys_release_the_lock() {
 #[test]
 fn a_checkpoint_restores_the_order_and_the_listing_of_many_keys() {
     let mut large = Large::new(false);
-    (0..KEYS / 3).for_each(|n| large.bench.base.index.lock().opened(large.keys[n * 7919 % KEYS], None, None));
+    (0..KEYS / 3).for_each(|n| large.bench.index.lock().opened(large.keys[n * 7919 % KEYS], None, None));
     let state = |store: &Store| {
         let top = store.tree.tenant_node(&tenant("large")).unwrap();
-        let index = store.base.index.lock();
+        let index = store.index.lock();
         let name = |slot| index.at(slot).name.clone();
         let order: Vec<_> = index.order.all().into_iter().map(|(slot, heat)| (name(slot), heat)).collect();
         let listing = index.dir(top).unwrap().children.behind(0).map(|(cookie, slot)| (cookie, name(slot)));
@@ -118,7 +118,7 @@ fn a_checkpoint_restores_the_order_and_the_listing_of_many_keys() {
     let before = state(&large.bench);
     large.bench.close_and_reopen();
     assert!(state(&large.bench) == before);
-    assert_eq!(large.bench.base.index.lock().check(), [""; 0]);
+    assert_eq!(large.bench.index.lock().check(), [""; 0]);
 }
 
 #[test]
@@ -127,10 +127,10 @@ fn a_directory_rename_looks_through_pathless_keys_in_batches() {
     let refuses = |from: &[u8]| {
         let rename =
             DirectoryRename { from: key(from), to: key(b"to"), target: Target::Replaced, moves_done: 0 };
-        large.bench.base.index.refuse_rename_of_non_path_keys(large.number(large.top), &rename).is_err()
+        large.bench.index.refuse_rename_of_non_path_keys(large.number(large.top), &rename).is_err()
     };
-    let pathless = large.bench.base.index.lock().tenant_of(large.top).unwrap().unspelled;
-    add(&mut large.bench.base.index.lock(), pathless, "a//b", None);
+    let pathless = large.bench.index.lock().tenant_of(large.top).unwrap().unspelled;
+    add(&mut large.bench.index.lock(), pathless, "a//b", None);
     assert_eq!([b"a", b"b", b"7"].map(|from| refuses(from)), [true, false, false]);
     large.assert_short("the search of pathless keys");
 }
@@ -148,8 +148,8 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
     let in_use = [KEYS / 2, KEYS / 2 + 3000, KEYS - 9].map(|n| keys[n]);
     for id in keys {
         match in_use.contains(id) {
-            true => assert!(bench.base.index.lock().protect_open_value_from_eviction(*id)),
-            false => bench.base.index.lock().set_pinned(*id, true).unwrap(),
+            true => assert!(bench.index.lock().protect_open_value_from_eviction(*id)),
+            false => bench.index.lock().set_pinned(*id, true).unwrap(),
         }
     }
     assert_eq!(
@@ -157,7 +157,7 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
         (Search::Found(own), Search::Nothing)
     );
     large.assert_short("pinned keys");
-    keys.iter().for_each(|id| bench.base.index.lock().set_pinned(*id, false).unwrap());
+    keys.iter().for_each(|id| bench.index.lock().set_pinned(*id, false).unwrap());
 
     let tenant_epoch = bench.records.tenant_epoch(&tenant("large")).unwrap();
     tenant_epoch.fence.close(Epoch(1));
@@ -167,7 +167,7 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
     );
     large.assert_short("the keys of a tenant that is being removed");
     bench.removing.drop_tenant_keys_from_index(&tenant_epoch, &mut Vec::new());
-    assert_eq!(bench.base.index.lock().order.len(), 1);
+    assert_eq!(bench.index.lock().order.len(), 1);
     large.assert_short("a removal");
 }
 
@@ -177,24 +177,24 @@ fn keys_that_are_set_aside_and_evicted_and_their_ghosts_cost_no_long_hold() {
     let Large { bench, top, keys } = &large;
     let own = large.add_to_default("own");
     let number = large.number(*top);
-    bench.base.index.lock().change_tenant(number, |tenant| tenant.reserve_bytes = u64::MAX);
+    bench.index.lock().change_tenant(number, |tenant| tenant.reserve_bytes = u64::MAX);
     assert_eq!(large.victim(None), Search::Found(own));
     large.assert_short("setting a reserve's keys aside");
-    bench.base.index.lock().change_tenant(number, |tenant| tenant.reserve_bytes = 0);
+    bench.index.lock().change_tenant(number, |tenant| tenant.reserve_bytes = 0);
     for id in &keys[..KEYS / 2] {
         assert_eq!(large.victim(None), Search::Found(*id));
-        bench.base.index.lock().unlink(*id, Timespec::default()).unwrap();
+        bench.index.lock().unlink(*id, Timespec::default()).unwrap();
     }
     large.assert_short("evicting the keys that were set aside");
 
-    keys[KEYS / 2..].iter().for_each(|id| bench.base.index.lock().opened(*id, None, None));
+    keys[KEYS / 2..].iter().for_each(|id| bench.index.lock().opened(*id, None, None));
     for n in 0..KEYS {
         let id = large.add_to_default(&format!("{n}"));
-        bench.base.index.lock().unlink_for_later(id, Timespec::default()).unwrap();
+        bench.index.lock().unlink_for_later(id, Timespec::default()).unwrap();
     }
     large.assert_short("the growth of the ghosts");
-    keys[KEYS / 2..].iter().for_each(|id| bench.base.index.lock().unlink(*id, Timespec::default()).unwrap());
-    bench.base.index.lock().unlink_for_later(own, Timespec::default()).unwrap();
+    keys[KEYS / 2..].iter().for_each(|id| bench.index.lock().unlink(*id, Timespec::default()).unwrap());
+    bench.index.lock().unlink_for_later(own, Timespec::default()).unwrap();
     large.assert_short("the first eviction after the store has shrunk");
 }
 
@@ -207,9 +207,9 @@ fn a_check_beside_changes_finds_only_what_is_wrong() {
         let checks = threads.spawn(|| [(); 3].map(|()| bench.tree.check_index_consistency()));
         for (n, id) in (0..KEYS).map(|n| (n, keys[n * 7919 % KEYS])).take_while(|_| !checks.is_finished()) {
             match n % 4 {
-                0 => bench.base.index.lock().unlink(id, Timespec::default()).unwrap(),
-                1 => bench.base.index.lock().set_blocks(id, 16).unwrap(),
-                2 => bench.base.index.lock().set_pinned(id, true).unwrap(),
+                0 => bench.index.lock().unlink(id, Timespec::default()).unwrap(),
+                1 => bench.index.lock().set_blocks(id, 16).unwrap(),
+                2 => bench.index.lock().set_pinned(id, true).unwrap(),
                 _ => drop(large.add_to_default(&format!("{n}"))),
             }
         }

@@ -38,7 +38,7 @@ fn a_misfit_applies_only_once() {
     bench.tenants.apply_tenants_file(&declaring_quota(32), &|_, _| {}).unwrap();
     bench.attributes.set_retention(id, 0).unwrap();
     assert_eq!(quota_after_retry(&bench), Some(32 * KIB));
-    assert_eq!(bench.base.errors.unapplied_limits_reason(&tenant("default")), None);
+    assert_eq!(bench.errors.unapplied_limits_reason(&tenant("default")), None);
     bench.set_tenant_quota(&tenant("default"), None).unwrap();
     assert_eq!(quota_after_retry(&bench), None);
     bench.reopen();

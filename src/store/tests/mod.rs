@@ -192,7 +192,7 @@ impl Bench {
     }
 
     fn close_and_reopen(&mut self) {
-        self.lifecycle.close().unwrap();
+        self.close().unwrap();
         self.reopen();
     }
 

@@ -73,7 +73,7 @@ fn a_clean_stop_keeps_the_handles_and_a_copy_has_none_of_them() {
         |bench: &Bench| by_handle(bench, bench.records.child(default_dir(bench), b"a").unwrap()).unwrap();
     bench.close_and_reopen();
     assert_eq!(found(&bench).unwrap(), b"one");
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     bench.drop_store();
     let original = bench.dir.path().join("original");
     fs::rename(bench.root(), &original).unwrap();

@@ -34,7 +34,7 @@ fn put_renamed(bench: &Bench, name: &[u8], value: &[u8]) {
 /// Returns the keys in eviction order, next victim first, each with the byte that encodes its use count and queue
 /// (`Heat`).
 fn order(bench: &Bench) -> Vec<(String, u8)> {
-    let index = bench.base.index.lock();
+    let index = bench.index.lock();
     let name = |slot| String::from_utf8(index.at(slot).name.to_vec()).unwrap();
     index.order.all().into_iter().map(|(slot, heat)| (name(slot), heat.byte())).collect()
 }
@@ -149,7 +149,7 @@ fn a_replaced_value_leaves_its_frequency_to_the_next() {
     }
     let id = bench.records.child(default_dir(&bench), b"k").unwrap();
     bench.namespace.unlink(default_dir(&bench), b"k").unwrap();
-    assert!(bench.base.index.lock().linked(id).is_err());
+    assert!(bench.index.lock().linked(id).is_err());
     put_renamed(&bench, b"k", b"value");
     assert_eq!(order(&bench)[0].1 & 31, 1, "what its user deleted is forgotten");
 }

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::format::legacy::FSDIR;
-use crate::store::importing::copying::{ImportOptions, ImportSummary};
+use crate::store::importing::copying::{ImportOptions, ImportSummary, import};
 use crate::store::mooncake::tenant_map::{TenantMap, TenantRule};
 use crate::store::mooncake::tree::Tree;
 
@@ -55,7 +55,7 @@ fn settings() -> StoreSettings {
 fn import_from(store: &Arc<Store>, dir: &Path, rules: &[&str]) -> Result<ImportSummary> {
     let rules = rules.iter().map(|word| TenantRule::parse(word.as_ref()).unwrap());
     let tree = Tree::open(dir, Path::new(FSDIR), TenantMap::new(rules).unwrap())?;
-    store.importer.import(&tree, ImportOptions::default(), &mut |_, _, _| {})
+    import(&store, &tree, ImportOptions::default(), &mut |_, _, _| {})
 }
 
 fn value_of(store: &Store, name: &str, key_bytes: &[u8]) -> Option<Vec<u8>> {

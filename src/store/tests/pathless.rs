@@ -102,7 +102,7 @@ fn what_an_import_left_is_served_and_counted() {
         bench.sound();
         bench.close_and_reopen();
     }
-    assert_eq!(bench.base.counters.quarantined.load(std::sync::atomic::Ordering::Relaxed), 0);
+    assert_eq!(bench.counters.quarantined.load(std::sync::atomic::Ordering::Relaxed), 0);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_value_that_is_also_a_directory_is_pathless_whatever_came_first() {
 fn a_value_beside_a_recorded_directory_of_its_name_is_pathless() {
     let mut bench = Bench::new(StoreSettings::default());
     bench.namespace.make_dir(default_dir(&bench), b"d", owner()).unwrap();
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     bench.drop_store();
     craft(&bench, b"d", b"value", RecordKind::File, false);
     bench.open();
@@ -186,7 +186,7 @@ fn a_key_whose_obstacle_goes_is_found_by_its_path_and_has_one_node() {
     bench.sound();
     // A put at the path replaces the key's old value, which was filed among the keys that no path can name.
     bench.tree.add_reference(old).unwrap();
-    let events = bench.base.events.subscribe();
+    let events = bench.events.subscribe();
     put(&bench, b"a", b"new").unwrap();
     assert_eq!(
         (read(&bench, old), read(&bench, bench.tree.replacing_node_of_same_kind(old).unwrap())),
@@ -267,7 +267,7 @@ fn pins_and_eviction_reach_them() {
     let find = |k: &[u8]| bench.records.find_key(&Tenant::default_tenant(), &key(k)).unwrap();
     assert!(bench.records.is_pinned(find(b"a//pinned").unwrap()));
     bench.attributes.set_pinned(find(b"a//1").unwrap(), true).unwrap();
-    let events = bench.base.events.subscribe();
+    let events = bench.events.subscribe();
     bench.evicting.evict_to_percent(0);
     assert_eq!(pathless(&bench), sorted(&[b"a//1", b"a//pinned"]));
     let Ok(super::super::Event::Gone { name, .. }) = events.try_recv() else { panic!("no event") };
@@ -293,13 +293,9 @@ fn the_eviction_order_outlasts_a_clean_stop() {
     let mut bench = imported(StoreSettings::default(), &[b"/1", b"/2", b"/3"]);
     assert_eq!(get(&bench, b"/1").unwrap(), b"value of /1");
     bench.close_and_reopen();
-    assert_eq!(
-        bench.base.counters.scanned.load(std::sync::atomic::Ordering::Relaxed),
-        0,
-        "as the stop left them"
-    );
+    assert_eq!(bench.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), 0, "as the stop left them");
     assert_eq!(pathless(&bench), sorted(&[b"/1", b"/2", b"/3"]));
-    let index = bench.base.index.lock();
+    let index = bench.index.lock();
     let order: Vec<_> =
         index.order.all().into_iter().map(|(slot, _)| slot).map(|s| index.key_of(s).unwrap()).collect();
     assert_eq!(order.len(), 3);
@@ -310,14 +306,14 @@ fn the_eviction_order_outlasts_a_clean_stop() {
 #[test]
 fn a_tenant_that_holds_one_is_not_empty() {
     let bench = Bench::new(StoreSettings::default());
-    let nodes = bench.base.index.lock().node_count();
+    let nodes = bench.index.lock().node_count();
     bench.make_own_tenant(b"t", 0o755).unwrap();
     let dir = bench.tree.directory_for_non_path_keys(&tenant("t")).unwrap();
     put_in(&bench, dir, b"a//b", b"v").unwrap();
     assert_eq!(bench.tenants.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
     bench.namespace.unlink(dir, b"a//b").unwrap();
     bench.tenants.remove_tenant(b"t").unwrap();
-    assert_eq!(bench.base.index.lock().node_count(), nodes, "nodes leak");
+    assert_eq!(bench.index.lock().node_count(), nodes, "nodes leak");
     assert_eq!(
         bench.writer.stage(dir, b"late//r", RecordKind::File, owner()).unwrap_err().kind(),
         Kind::NotFound
@@ -373,8 +369,7 @@ fn a_node_has_its_own_key_and_no_other() {
     let bench = imported(StoreSettings::default(), &keys);
     for own in &keys {
         let id = bench.records.find_key(&tenant("default"), &key(own)).unwrap().unwrap();
-        let matches =
-            keys.iter().filter(|other| bench.base.index.lock().node_key_equals(id.slot(), &key(other)));
+        let matches = keys.iter().filter(|other| bench.index.lock().node_key_equals(id.slot(), &key(other)));
         assert_eq!(matches.collect::<Vec<_>>(), [own]);
     }
 }

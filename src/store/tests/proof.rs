@@ -47,7 +47,7 @@ fn the_records_of_a_tenant_stay_known() {
 fn a_proof_is_remembered() {
     let bench = Bench::new(StoreSettings::default());
     // Stop the background thread, which would verify the records too.
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     fill(&bench, "a");
     let tenant_epoch = bench.records.tenant_epoch(&tenant("a")).unwrap();
     for path in records(&bench.root()) {

@@ -9,7 +9,7 @@ fn one_ready_file_is_made_for_each_create() {
     let _keeper = bench.keeper.keeper_rounds.lock();
     let create = |name: &[u8]| bench.writer.stage_temporary(default_dir(&bench), name, owner()).unwrap();
     let files_after_three_requests = || {
-        (0..3).for_each(|_| bench.base.disk.precreate_staging_file());
+        (0..3).for_each(|_| bench.disk.precreate_staging_file());
         names_in(&bench.root().join(layout::DATA).join(layout::STAGING)).len()
     };
     assert_eq!(files_after_three_requests(), 0);

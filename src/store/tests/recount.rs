@@ -20,7 +20,7 @@ fn blocks_beyond_the_end_are_counted_until_they_are_freed() {
         os::truncate(&*file, 8192).unwrap();
         bench.meter.remeasure_all_scheduled_value_sizes();
         assert_eq!(bench.quotas.usage(None).0, 8192);
-        assert_eq!(bench.base.index.lock().recounts.next_due_time(), None);
+        assert_eq!(bench.index.lock().recounts.next_due_time(), None);
     }
 }
 
@@ -50,15 +50,15 @@ fn the_block_of_a_dropped_checksum_is_not_counted_during_an_edit() {
     bench.tenants.change_tenant_limits(&Tenant::default_tenant(), never_evicts).unwrap();
     for length in (1..80).step_by(4) {
         let id = put(&bench, &vec![b'k'; length], b"value").unwrap();
-        let promised = bench.base.index.lock().usage_against_store_quota();
+        let promised = bench.index.lock().usage_against_store_quota();
         let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
         assert_eq!(
-            bench.base.index.lock().usage_against_store_quota(),
+            bench.index.lock().usage_against_store_quota(),
             promised,
             "the close needs the block again"
         );
         let on_disk = os::stat(&*file).unwrap().allocated_bytes();
-        assert_eq!(bench.base.index.lock().counted_bytes(id), on_disk, "a key of {length} bytes");
+        assert_eq!(bench.index.lock().counted_bytes(id), on_disk, "a key of {length} bytes");
         bench.editor.end_edit(id, &file).unwrap();
     }
     bench.sound();

@@ -33,7 +33,7 @@ fn only_good(mut bench: Bench, quarantined: u64) {
         assert_eq!(names(&bench), ["good"]);
         assert_eq!(get(&bench, b"good").unwrap(), b"good");
         assert_eq!(get(&bench, b"bad"), None);
-        assert_eq!(bench.base.counters.quarantined.load(Ordering::Relaxed), expected);
+        assert_eq!(bench.counters.quarantined.load(Ordering::Relaxed), expected);
         assert_eq!(names_in(&bench.root().join("data/.quarantine")).len() as u64, quarantined);
         assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
         bench.reopen();
@@ -160,7 +160,7 @@ fn a_record_that_is_spoiled_while_the_store_is_open_is_a_miss() {
             }
             assert_eq!(get(&bench, b"bad"), None, "case {n}");
             assert_eq!(get(&bench, b"good").unwrap(), b"good");
-            assert_eq!(bench.base.counters.quarantined.load(Ordering::Relaxed), quarantined, "case {n}");
+            assert_eq!(bench.counters.quarantined.load(Ordering::Relaxed), quarantined, "case {n}");
             assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
         }
     }
@@ -212,7 +212,7 @@ fn strangers_are_left_at_every_level() {
         assert_eq!(tree(&bench).len(), 1);
         assert_eq!(get(&bench, b"good").unwrap(), b"good");
         assert_eq!((bench.tree.check_index_consistency(), bench.quotas.usage(None).1), (vec![], 1));
-        assert_eq!(bench.base.counters.quarantined.load(Ordering::Relaxed), 0);
+        assert_eq!(bench.counters.quarantined.load(Ordering::Relaxed), 0);
         assert_eq!(bench.tenants.remove_tenant(b"default").unwrap_err().kind(), Kind::NotPermitted);
         bench.drop_store();
         for path in &planted {
@@ -256,7 +256,7 @@ fn a_value_that_was_being_edited_takes_its_length_from_the_file() {
     File::options().write(true).open(bench.record(b"k")).unwrap().set_len(5).unwrap();
     bench.open();
     assert_eq!(get(&bench, b"k"), None);
-    assert_eq!(bench.base.counters.quarantined.load(Ordering::Relaxed), 1);
+    assert_eq!(bench.counters.quarantined.load(Ordering::Relaxed), 1);
 }
 
 /// After a tenant's directories are deleted from under the open store, new writes still succeed.

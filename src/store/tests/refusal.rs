@@ -73,8 +73,7 @@ fn a_directory_with_something_in_it_is_no_new_store() {
 #[test]
 fn data_that_is_missing_is_not_made_anew() {
     let mut bench = Bench::new(StoreSettings::default());
-    let ledger =
-        crate::ledger::LocalLedger::new(Arc::clone(bench.store.as_ref().unwrap().base.root.ledger()));
+    let ledger = crate::ledger::LocalLedger::new(Arc::clone(bench.store.as_ref().unwrap().root.ledger()));
     bench.storage().register_with(&ledger).unwrap();
     drop(ledger);
     bench.drop_store();

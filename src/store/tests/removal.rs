@@ -144,7 +144,7 @@ fn an_acceptance_waits_for_a_slow_kernel_until_the_store_closes() {
     fill(&bench, "a");
     fill(&bench, "b");
     bench.removing.set_removal_accepted_callback(Arc::new(|| false));
-    let events = bench.base.events.subscribe();
+    let events = bench.events.subscribe();
     // Holding on to the `Emptied` event simulates a kernel that has not yet dropped the tenant's keys from its cache.
     let accept = |name: &'static str, generation| {
         let store = Arc::clone(&bench);
@@ -238,7 +238,7 @@ fn a_tenant_made_again_keeps_its_epoch() {
 fn who_waits_for_a_tenant_that_goes_is_told() {
     let bench = Bench::new(StoreSettings::default());
     bench.make_own_tenant(b"t", 0o755).unwrap();
-    let events = bench.base.events.subscribe();
+    let events = bench.events.subscribe();
     let note = bench.root().join("data/t/t/note.txt");
     std::fs::write(&note, "it stays").unwrap();
     assert_eq!(bench.tenants.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
@@ -361,7 +361,7 @@ fn a_removal_waits_until_its_nodes_are_forgotten() {
     let value = bench.records.child(dir, b"value").unwrap();
     bench.tree.add_reference(sub).unwrap();
     bench.tree.add_reference(value).unwrap();
-    let events = bench.base.events.subscribe();
+    let events = bench.events.subscribe();
     let (sender, receiver) = mpsc::channel();
     let removing = std::thread::spawn({
         let store = Arc::clone(&bench);
@@ -630,7 +630,7 @@ fn a_removal_makes_room_for_others_at_once() {
     bench.removing.remove(&of_tenant("a", 1)).unwrap();
     assert_eq!(names_in(&held), [""; 0]);
     put(&bench, b"k", &[1; 500_000]).unwrap();
-    assert_eq!(bench.base.counters.evicted_keys(), 0);
+    assert_eq!(bench.counters.evicted_keys(), 0);
     bench.sound();
 }
 
@@ -676,16 +676,16 @@ fn a_full_quarantine_fails_a_removal_and_loses_nothing() {
 #[test]
 fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let bench = Bench::new(StoreSettings::default());
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let entries = || {
         bench.evicting.evict_to_watermarks();
-        bench.base.index.lock().tenants_in_use()
+        bench.index.lock().tenants_in_use()
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
     let mut staged = stage(&bench, dirs[1], b"k", b"late").unwrap();
     let open = bench.records.child(dirs[2], b"value").unwrap();
     bench.tree.add_reference(open).unwrap();
-    bench.base.errors.note_error_about(
+    bench.errors.note_error_about(
         crate::store::report::errors::ErrorSubject::Keys(tenant("gone")),
         "cannot evict".into(),
     );
@@ -711,7 +711,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
 #[test]
 fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
     let bench = Bench::new(StoreSettings::default());
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     for n in 0..20 {
         // Create each tenant before deleting the previous one, so that the last entry of the index's tenant table is
         // often in use. The table must stay small all the same.
@@ -721,7 +721,7 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
             bench.tenants.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
         }
         bench.evicting.evict_to_watermarks();
-        assert!(bench.base.index.lock().tenants.len() <= 3);
+        assert!(bench.index.lock().tenants.len() <= 3);
         bench.sound();
     }
 }

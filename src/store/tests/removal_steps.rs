@@ -375,7 +375,7 @@ fn eviction_goes_on_during_another_tenants_stalled_removal() {
     for n in 0..40_u8 {
         put_in(&store, b, &[b'k', n], &[n; 65536]).unwrap();
     }
-    assert!(store.base.counters.evicted_keys() >= 20, "{}", store.base.counters.evicted_keys());
+    assert!(store.counters.evicted_keys() >= 20, "{}", store.counters.evicted_keys());
     assert_eq!(read(&store, store.records.child(b, &[b'k', 39]).unwrap()).unwrap(), [39; 65536]);
     let a = status_of(&store, "a");
     assert_eq!((a.1, a.2, a.3), ("removing", a_before.2, a_before.3), "eviction took what is being removed");

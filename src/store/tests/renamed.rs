@@ -82,7 +82,7 @@ fn exchanged(tree: &Tree, other: &[u8]) -> Tree {
 /// the old tree or `after`.
 fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tree) {
     // Stop the background thread, which would move some of the records itself.
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let before = tree(bench);
     let copies = tempfile::tempdir().unwrap();
     let calls = std::rc::Rc::new(Cell::new(0));
@@ -120,11 +120,7 @@ fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tre
         }
         assert_eq!(tree(&store), found, "call {nth}");
         assert_sound(&store);
-        assert_eq!(
-            store.base.counters.quarantined.load(std::sync::atomic::Ordering::Relaxed),
-            0,
-            "call {nth}"
-        );
+        assert_eq!(store.counters.quarantined.load(std::sync::atomic::Ordering::Relaxed), 0, "call {nth}");
     }
     outcomes.dedup();
     assert_eq!(outcomes, [false, true], "one call commits it");
@@ -178,7 +174,7 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         expected.remove(&path(b"from/k"));
         assert_eq!(tree(&bench), expected, "{steps}");
         bench.close_and_reopen();
-        assert!(bench.base.run_state.is_from_checkpoint() && !is_settled(&bench));
+        assert!(bench.run_state.is_from_checkpoint() && !is_settled(&bench));
         assert_eq!(tree(&bench), expected, "{steps}, after a stop");
         bench.reopen();
         assert_eq!(tree(&bench), expected, "{steps}, after a crash");

@@ -36,9 +36,9 @@ fn a_rename_by_copying_fills_no_hole() {
     file.set_len(2 << 20).unwrap();
     bench.editor.end_edit(id, &file).unwrap();
     let value = get(&bench, &long(b'1')).unwrap();
-    let bytes = bench.base.index.lock().counted_bytes(id);
+    let bytes = bench.index.lock().counted_bytes(id);
     bench.namespace.rename((dir, &long(b'1')), (dir, &long(b'2')), RenameHow::Replace, None).unwrap();
-    assert_eq!(bench.base.index.lock().counted_bytes(id), bytes);
+    assert_eq!(bench.index.lock().counted_bytes(id), bytes);
     assert!(bytes < 1 << 20 && value.len() == 2 << 20);
     assert!(get(&bench, &long(b'2')).unwrap() == value);
     bench.sound();

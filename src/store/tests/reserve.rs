@@ -50,7 +50,7 @@ fn what_cannot_fit_beside_reserves_evicts_nothing() {
     put(&bench, b"a", &VALUE).unwrap();
     assert_eq!(put(&bench, b"large", &[1; 160 * 1024]).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!((names_of(&bench, t).len(), names(&bench)), (2, vec!["a".to_owned()]));
-    assert_eq!(bench.base.counters.evicted_keys(), 0);
+    assert_eq!(bench.counters.evicted_keys(), 0);
     // A value that fits beside the reserve evicts only unreserved keys.
     put(&bench, b"fits", &[1; 120 * 1024]).unwrap();
     assert_eq!((names_of(&bench, t).len(), names(&bench)), (2, vec!["fits".to_owned()]));
@@ -115,7 +115,7 @@ fn reserves_that_cannot_be_kept_are_refused() {
     bench.close_and_reopen();
     let limits = bench.tree.tenant_limits(&t).unwrap();
     assert_eq!((limits.quota_bytes, limits.reserve_bytes), (Some(100 * KIB), Some(50 * KIB)));
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     bench.drop_store();
     let mut less = bench.settings.clone();
     less.quota.size_bytes = Some(49 * KIB);
@@ -148,14 +148,11 @@ fn protected_keys_are_stepped_over_once() {
     bench.close_and_reopen();
     let t = bench.tree.tenant_node(&tenant("t")).unwrap();
     let in_order = |bench: &Bench| {
-        let index = bench.base.index.lock();
+        let index = bench.index.lock();
         index.order.len() - index.order.set_aside_len()
     };
     assert_eq!(in_order(&bench), COLD);
-    assert_eq!(
-        bench.base.index.lock().victim_of(None, None, &[]),
-        crate::store::index::victims::Search::Again
-    );
+    assert_eq!(bench.index.lock().victim_of(None, None, &[]), crate::store::index::victims::Search::Again);
     assert_eq!(in_order(&bench), COLD - limits::SET_ASIDE_AT_ONCE);
     for n in 0..8 {
         put(&bench, &[b'a' + n], &VALUE).unwrap();
@@ -201,7 +198,7 @@ fn a_leaving_victim_takes_its_shadow_from_the_reserve() {
     let bench = of_size(1024);
     let t = reserving(&bench, 2 * VALUE_BYTES, &[b"x", b"y", b"z"]);
     let [victim, other] = [b"x", b"y"].map(|name| bench.records.child(t, name).unwrap());
-    let mut index = bench.base.index.lock();
+    let mut index = bench.index.lock();
     let number = index.at(victim.slot()).tenant;
     let key = index.key_of(victim.slot()).unwrap();
     index.add_outdated_legacy_files(number, key, VALUE_BYTES);

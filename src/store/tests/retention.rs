@@ -67,7 +67,7 @@ fn a_deadline_only_grows_and_its_end_deletes_nothing() {
 #[test]
 fn a_time_to_live_waits_for_the_end_of_the_retention() {
     let bench = of_size(1024);
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let id = put(&bench, b"a", &VALUE).unwrap();
     bench.attributes.set_retention(id, HOUR).unwrap();
     bench.set_tenant_ttl(&Tenant::default_tenant(), Some(10)).unwrap();
@@ -95,7 +95,7 @@ fn retentions_survive_every_kind_of_restart() {
     // Without the file `retentions`, this imitates an older release, which writes only the checkpoint.
     for (is_clean, has_file) in [(true, true), (false, false), (true, false), (true, true)] {
         if is_clean {
-            bench.lifecycle.close().unwrap();
+            bench.close().unwrap();
             let bytes = std::fs::read(bench.root().join("checkpoint")).unwrap();
             let checkpoint = crate::format::checkpoint::tests::read_whole(&bytes).unwrap();
             assert!(checkpoint.entries().unwrap().iter().all(|entry| !entry.pinned));
@@ -104,14 +104,14 @@ fn retentions_survive_every_kind_of_restart() {
             std::fs::remove_file(bench.root().join("retentions")).unwrap();
         }
         bench.reopen();
-        assert_eq!(bench.base.run_state.is_from_checkpoint(), has_file);
+        assert_eq!(bench.run_state.is_from_checkpoint(), has_file);
         assert_eq!(
             [b"a", b"b", b"c", b"u"].map(|name| minutes(&bench, name)),
             [Some(60), None, Some(120), None]
         );
         bench.sound();
     }
-    bench.lifecycle.close().unwrap();
+    bench.close().unwrap();
     TEST_CLOCK_ADVANCE_SECONDS.fetch_add(HOUR as u32 + 1, Ordering::Relaxed);
     bench.reopen();
     bench.evicting.evict_to_percent(0);
@@ -164,7 +164,7 @@ fn empty_keys_cannot_be_retained_up_to_the_limit_on_keys() {
 fn a_put_passes_a_quota_rather_than_fail_for_retained_keys() {
     for of_tenant in [false, true] {
         let bench = of_size(1024);
-        bench.lifecycle.stop_periodic_threads();
+        bench.stop_periodic_threads();
         bench.set_tenant_quota(&Tenant::default_tenant(), of_tenant.then_some(768 * KIB)).unwrap();
         let retained = retain_all_that_fit(&bench, default_dir(&bench), &VALUE);
         put(&bench, b"large", &VALUE.repeat(11)).unwrap();
@@ -228,7 +228,7 @@ fn retentions_take_no_room_from_an_edit() {
     bench.attributes.set_retention(retained, HOUR).unwrap();
     bench.attributes.set_pinned(pinned, true).unwrap();
     assert!(retain_all_that_fit(&bench, bench.make_own_tenant(b"t", 0o755).unwrap(), &VALUE) > 0);
-    let beside_pin = 1024 * KIB - bench.base.index.lock().counted_bytes(pinned);
+    let beside_pin = 1024 * KIB - bench.index.lock().counted_bytes(pinned);
     assert_eq!(
         [plain, retained, pinned].map(|id| bench.capacity.max_bytes_for_in_place_edit(id)),
         [beside_pin, beside_pin, 1024 * KIB]
@@ -238,7 +238,7 @@ fn retentions_take_no_room_from_an_edit() {
 #[test]
 fn retained_keys_cost_no_reserved_value_under_the_limit_on_keys() {
     let bench = with_limits(1024, Some(10), PolicyName::Lru);
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     for name in [b"a", b"b", b"c"] {
         bench.attributes.set_retention(put(&bench, name, b"").unwrap(), HOUR).unwrap();
     }
@@ -266,12 +266,12 @@ fn a_retained_key_leaves_the_keys_that_are_set_aside() {
     let bench = of_size(1024);
     let id = put(&bench, b"a", &VALUE).unwrap();
     {
-        let mut index = bench.base.index.lock();
+        let mut index = bench.index.lock();
         let number = index.at(id.slot()).tenant;
         index.order.set_aside(id.slot(), number);
         assert_eq!(index.order.set_aside_len(), 1);
     }
     bench.attributes.set_retention(id, HOUR).unwrap();
-    assert_eq!(bench.base.index.lock().order.set_aside_len(), 0);
+    assert_eq!(bench.index.lock().order.set_aside_len(), 0);
     bench.sound();
 }

@@ -39,7 +39,7 @@ fn a_value_larger_than_the_quota_fails_without_evicting() {
     let bench = three();
     assert_eq!(put(&bench, b"d", &[1; 300 * 1024]).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(put(&bench, b"a", &[1; 300 * 1024]).unwrap_err().kind(), Kind::NoSpace);
-    assert_eq!((names(&bench).len(), bench.base.counters.evicted_keys()), (3, 0));
+    assert_eq!((names(&bench).len(), bench.counters.evicted_keys()), (3, 0));
     bench.sound();
 }
 
@@ -274,7 +274,7 @@ fn one_victim_that_cannot_be_removed_does_not_stop_eviction() {
     put(&bench, b"d", &VALUE).unwrap();
     let published = put(&bench, b"e", &VALUE);
     let left = names(&bench);
-    let errors = bench.base.counters.eviction_errors.load(Ordering::Relaxed);
+    let errors = bench.counters.eviction_errors.load(Ordering::Relaxed);
     assert!(bench.set_immutable(b"a", false));
     published.unwrap();
     assert_eq!(left, ["a", "c", "d", "e"]);
@@ -288,7 +288,7 @@ fn one_victim_that_cannot_be_removed_does_not_stop_eviction() {
 fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     let quota = Quota { size_bytes: Some(4096 * KIB), max_keys: None, high_percent: 97, low_percent: 95 };
     let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });
-    let inline = |bench: &Bench| bench.base.counters.evictions_inline.load(Ordering::Relaxed);
+    let inline = |bench: &Bench| bench.counters.evictions_inline.load(Ordering::Relaxed);
     let high = 4096 * KIB * 97 / 100;
     for n in 0..200_u32 {
         // Each value is 1.6 % of the quota, so it fits in the 3 % between the high watermark and the quota.
@@ -297,7 +297,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
             std::thread::yield_now();
         }
     }
-    assert!(bench.base.counters.evicted_keys() >= 200 - 64);
+    assert!(bench.counters.evicted_keys() >= 200 - 64);
     assert_eq!(inline(&bench), 0);
     // These values exceed the gap between the low watermark and the quota, so each put must evict inline.
     let large = vec![1; 320 * 1024];
@@ -313,13 +313,13 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
 #[test]
 fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let bench = of_size(16384);
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     for n in 0..100_u8 {
         put_in(&bench, node, &[n], &VALUE).unwrap();
     }
     let one = bench.quotas.usage(None).0 / 100;
-    let inline = || bench.base.counters.evictions_inline.load(Ordering::Relaxed);
+    let inline = || bench.counters.evictions_inline.load(Ordering::Relaxed);
     bench.set_tenant_quota(&tenant("t"), Some(20 * one)).unwrap();
     put_in(&bench, node, b"x", &VALUE).unwrap();
     assert_eq!((bench.quotas.usage(Some(&tenant("t"))).1, inline()), (99, 2));
@@ -350,7 +350,7 @@ fn a_quota_of_nothing_is_refused() {
 #[test]
 fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     let bench = of_size(256);
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     for name in [b"a", b"b"] {
         put(&bench, name, &VALUE).unwrap();
     }
@@ -378,10 +378,9 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     );
     bench.editor.end_edit(a, &second).unwrap();
     bench.capacity.require_edited_value_within_quota(a).unwrap();
-    assert!(bench.base.writes.mark_sampler_idle_if_no_writes(), "nobody edits it");
+    assert!(bench.writes.mark_sampler_idle_if_no_writes(), "nobody edits it");
     assert_eq!(
-        bench.base.counters.evictions[crate::store::counters::Reason::Overgrown as usize]
-            .load(Ordering::Relaxed),
+        bench.counters.evictions[crate::store::counters::Reason::Overgrown as usize].load(Ordering::Relaxed),
         1
     );
     bench.sound();
@@ -422,7 +421,7 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
     }
     // Set the quota directly: the API refuses it now, but an older store may have it.
     let number = bench.records.tenant_epoch(&tenant("t")).unwrap().number;
-    bench.base.index.lock().change_tenant(number, |entry| entry.quota_bytes = Some(64 * KIB));
+    bench.index.lock().change_tenant(number, |entry| entry.quota_bytes = Some(64 * KIB));
     bench.set_tenant_quota(&tenant("u"), Some(64 * KIB)).unwrap();
     while bench.quotas.usage(Some(&tenant("u"))).1 > 1 {
         std::thread::yield_now();
@@ -438,7 +437,7 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
 fn a_value_on_its_way_into_place_is_not_emptied() {
     let bench = of_size(256);
     // Stop the background threads, which would check the quota too.
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let _scenario = fail::FailScenario::setup();
     let store = Arc::downgrade(&bench);
     let looks = Arc::new(std::sync::atomic::AtomicUsize::new(0));
@@ -503,7 +502,7 @@ fn values_are_emptied_beside_each_other() {
 fn the_watch_does_not_rest_beside_a_writer() {
     let bench = of_size(64);
     let _scenario = fail::FailScenario::setup();
-    assert!(bench.base.writes.mark_sampler_idle_if_no_writes(), "nothing is being written");
+    assert!(bench.writes.mark_sampler_idle_if_no_writes(), "nothing is being written");
     let staged = Arc::new(Mutex::new(None));
     let store = Arc::clone(&*bench);
     let begun = Arc::clone(&staged);
@@ -512,10 +511,10 @@ fn the_watch_does_not_rest_beside_a_writer() {
         begun.lock().get_or_insert_with(|| stage(&store, dir, b"a", b"x").unwrap());
     };
     fail::cfg_callback("watch.rest", begin).unwrap();
-    assert!(!bench.base.writes.mark_sampler_idle_if_no_writes());
+    assert!(!bench.writes.mark_sampler_idle_if_no_writes());
     fail::remove("watch.rest");
     staged.lock().take();
-    assert!(bench.base.writes.mark_sampler_idle_if_no_writes(), "it was given up");
+    assert!(bench.writes.mark_sampler_idle_if_no_writes(), "it was given up");
 }
 
 /// Background eviction spares the most recently published value, even if the policy ranks it as the next victim because

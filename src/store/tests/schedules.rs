@@ -32,7 +32,7 @@ fn quiet(values: u64) -> Bench {
         low_percent: 100,
     };
     let bench = Bench::in_memory(StoreSettings { quota, ..StoreSettings::default() });
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     // Wait until the background threads have ended. Each holds a weak reference to its component until then.
     while Arc::weak_count(&bench.keeper) + Arc::weak_count(&bench.watch) + Arc::weak_count(&bench.disk_check)
         > 0
@@ -172,7 +172,7 @@ fn a_lease_that_no_removal_waits_for_is_found() {
         let tenant_epoch = store.records.tenant_epoch_of(default_dir(store)).unwrap();
         let tenant_epoch = tenant_epoch.with_fence(Fence::new(tenant_epoch.epoch));
         let number = tenant_epoch.number as usize;
-        store.base.index.lock().tenants[number].home = Arc::new(tenant_epoch);
+        store.index.lock().tenants[number].home = Arc::new(tenant_epoch);
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -238,13 +238,13 @@ fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
         for name in [b"a", b"b", b"c", b"d"] {
             put_in(&store, dir, name, &VALUE).unwrap();
         }
-        let before = store.base.counters.evicted_keys();
+        let before = store.counters.evicted_keys();
         let puts = [b"e", b"f", b"g"]
             .map(|name| beside(&store, move |store| put_in(store, dir, name, &VALUE[..4000])));
         for put in puts {
             put.join().unwrap().unwrap();
         }
-        assert_eq!(store.base.counters.evicted_keys() - before, 1);
+        assert_eq!(store.counters.evicted_keys() - before, 1);
         assert_whole(&store);
         store.evicting.evict_down_to(0);
     });
@@ -316,7 +316,7 @@ fn an_eviction_that_does_not_look_again_is_found() {
         allow_thread_switch();
         let _key = store.records.key_locks().lock(&tenant_epoch, &place);
         store.records.delete_record(&tenant_epoch, &place).and_then(|applied| applied.outcome).unwrap();
-        drop(store.base.index.lock().unlink_for_later(id, os::Timespec::now()));
+        drop(store.index.lock().unlink_for_later(id, os::Timespec::now()));
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -576,15 +576,15 @@ fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let shared = Arc::new(AtomicU64::new(0));
     let told = Arc::clone(&shared);
     explore_interleavings(100, move || {
-        let first = store.base.horizon.syncs_begun();
+        let first = store.horizon.syncs_begun();
         let sync = |store: &Arc<Store>| {
-            let asked = store.base.horizon.syncs_begun();
-            store.base.horizon.sync_filesystem_and_save_time().unwrap();
-            assert!(store.base.horizon.last_sync() > asked, "it was begun before");
+            let asked = store.horizon.syncs_begun();
+            store.horizon.sync_filesystem_and_save_time().unwrap();
+            assert!(store.horizon.last_sync() > asked, "it was begun before");
         };
         let others: Vec<_> = (0..3).map(|_| beside(&store, sync)).collect();
         others.into_iter().for_each(|other| other.join().unwrap());
-        let made = store.base.horizon.syncs_begun() - first;
+        let made = store.horizon.syncs_begun() - first;
         told.fetch_add(3 - made, Ordering::SeqCst);
     });
     assert!(shared.load(Ordering::SeqCst) > 0, "nobody ever shared one");

@@ -15,7 +15,7 @@ use crate::store::lifetimes::ttl;
 /// Creates a store whose background eviction and expiry are stopped.
 fn still() -> Bench {
     let bench = Bench::new(StoreSettings::default());
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     bench
 }
 
@@ -65,7 +65,7 @@ fn keep(store: &Store) -> Duration {
 }
 
 fn expired(store: &Store) -> u64 {
-    store.base.counters.evictions[Reason::Expired as usize].load(Ordering::Relaxed)
+    store.counters.evictions[Reason::Expired as usize].load(Ordering::Relaxed)
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_tenants_keys_are_gone_after_its_time_and_then_deleted() {
     let next = keep(&bench);
     assert!(next <= left && next > Duration::from_secs(50), "the next turn is the next deadline: {next:?}");
     assert_eq!((names(&bench), expired(&bench)), (vec!["young".to_owned()], 1));
-    assert_eq!((bench.base.counters.evicted_keys(), bench.reporter.status().evictions["expired"]), (1, 1));
+    assert_eq!((bench.counters.evicted_keys(), bench.reporter.status().evictions["expired"]), (1, 1));
     assert_eq!(bench.reporter.status().tenants[0].ttl_seconds, Some(100));
     assert_eq!(bench.reporter.status().tenants[1].ttl_seconds, None);
     assert!(bench.tree.attr(other).unwrap().is_some(), "another tenant's keys live for ever");
@@ -120,7 +120,7 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
     age(&bench, second, 1_000_000);
     assert!(lives(&bench, second));
     assert_eq!(keep(&bench), Duration::MAX, "nothing is kept of keys that live for ever");
-    assert_eq!((names(&bench).len(), bench.base.index.lock().deadlines.next_due_time()), (many / 2, None));
+    assert_eq!((names(&bench).len(), bench.index.lock().deadlines.next_due_time()), (many / 2, None));
     bench.sound();
 }
 
@@ -233,7 +233,7 @@ fn what_is_over_gives_way_and_leaves_nothing_to_its_successor() {
     bench.writer.publish(&mut staged, false).unwrap();
     assert!(bench.lifetimes.time_until_expiry(staged.node()).unwrap() > Duration::from_secs(40));
     bench.namespace.unlink(default_dir(&bench), b"set").unwrap();
-    assert_eq!(bench.base.index.lock().deadlines.next_due_time(), None);
+    assert_eq!(bench.index.lock().deadlines.next_due_time(), None);
     bench.sound();
 }
 
@@ -280,7 +280,7 @@ fn a_restart_finds_what_lives_for_a_time() {
         bench.attributes.set_pinned(at(&bench, b"for-ever"), true).unwrap();
         ttl_of_default(&bench, Some(100));
         if clean {
-            bench.lifecycle.close().unwrap();
+            bench.close().unwrap();
         }
         // Simulate time passing while the store is closed.
         for (tenant, name) in [("default", &b"a"[..]), ("default", b"for-ever"), ("t", b"mortal")] {
@@ -290,8 +290,8 @@ fn a_restart_finds_what_lives_for_a_time() {
             os::set_times(&file, SetTime::Keep, SetTime::At(before)).unwrap();
         }
         bench.reopen();
-        bench.lifecycle.stop_periodic_threads();
-        assert_eq!(bench.base.counters.scanned.load(Ordering::Relaxed) == 0, clean);
+        bench.stop_periodic_threads();
+        assert_eq!(bench.counters.scanned.load(Ordering::Relaxed) == 0, clean);
         assert_eq!(bench.tree.tenant_limits(&Tenant::default_tenant()).unwrap().ttl_seconds, Some(100));
         assert_eq!(get(&bench, b"a"), None, "clean {clean}");
         for name in [&b"b"[..], b"own", b"for-ever"] {
@@ -313,7 +313,7 @@ fn a_restart_finds_what_lives_for_a_time() {
 fn attached_values_live_for_ever_until_they_are_the_stores() {
     let dir = written();
     let bench = Bench::new(attaching(dir.path(), &[]));
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     let id = id_of(&bench, "a", b"one");
     bench.set_tenant_ttl(&tenant("a"), Some(10)).unwrap();
     for (path, _) in super::attach::files(dir.path()) {

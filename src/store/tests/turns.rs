@@ -17,7 +17,7 @@ fn shortest() -> TimeSlice {
 fn without_keeper() -> Bench {
     let quota = Quota { size_bytes: Some(1024 * KIB), max_keys: None, high_percent: 75, low_percent: 50 };
     let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });
-    bench.lifecycle.stop_periodic_threads();
+    bench.stop_periodic_threads();
     drop(bench.keeper.keeper_rounds.lock());
     bench
 }

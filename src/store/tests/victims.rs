@@ -70,7 +70,7 @@ fn counting(kib: u64, name: PolicyName) -> (Bench, Arc<AtomicUsize>) {
     let bench = with_limits(kib, None, name);
     let asked = Arc::new(AtomicUsize::new(0));
     let policy = evict::new(name, EvictOptions::default());
-    bench.base.index.lock().order = Order::new(Box::new(Counting { policy, asked: Arc::clone(&asked) }));
+    bench.index.lock().order = Order::new(Box::new(Counting { policy, asked: Arc::clone(&asked) }));
     (bench, asked)
 }
 
@@ -92,7 +92,7 @@ fn a_tenant_at_its_quota_steps_over_the_keys_of_others_once() {
         for n in 0..40 {
             put_in(&bench, t, format!("own{n}").as_bytes(), &VALUE).unwrap();
         }
-        assert_eq!(bench.base.counters.evicted_keys(), 38);
+        assert_eq!(bench.counters.evicted_keys(), 38);
         // A search should examine each of the 38 victims and the 500 other keys once. Allow twice that, since background
         // eviction may have searched too.
         let asked = asked.load(Ordering::Relaxed);
@@ -112,7 +112,7 @@ fn pinned_keys_are_stepped_over_once() {
         put(&bench, format!("{n}").as_bytes(), b"x").unwrap();
     }
     bench.evicting.evict_to_percent(0);
-    assert_eq!((names(&bench).len(), bench.base.counters.evicted_keys()), (200, 50));
+    assert_eq!((names(&bench).len(), bench.counters.evicted_keys()), (200, 50));
     assert_eq!(asked.load(Ordering::Relaxed), 200 + 50);
     let id = bench.records.child(default_dir(&bench), b"pinned77").unwrap();
     bench.attributes.set_pinned(id, false).unwrap();
@@ -167,8 +167,8 @@ fn victims_that_cannot_be_deleted_wait_for_their_next_turn() {
             put(&bench, name, &VALUE).ok();
         }
         let published: Vec<_> = (0..20).map(|n| put(&bench, format!("w{n}").as_bytes(), &VALUE)).collect();
-        let errors = bench.base.counters.eviction_errors.load(Ordering::Relaxed);
-        let inline = bench.base.counters.evictions_inline.load(Ordering::Relaxed);
+        let errors = bench.counters.eviction_errors.load(Ordering::Relaxed);
+        let inline = bench.counters.evictions_inline.load(Ordering::Relaxed);
         let all_kept =
             kept.iter().all(|name| bench.records.child(default_dir(&bench), name.as_bytes()).is_some());
         let mortal = kept.iter().all(|name| bench.set_immutable(name.as_bytes(), false));
@@ -180,10 +180,7 @@ fn victims_that_cannot_be_deleted_wait_for_their_next_turn() {
         }
         assert!(all_kept && errors > 0);
         assert!(errors <= 2 * kept.len() as u64, "{policy:?}: {errors}");
-        assert!(
-            inline <= bench.base.counters.evicted_keys(),
-            "{policy:?}: {inline} evictions were waited for"
-        );
+        assert!(inline <= bench.counters.evicted_keys(), "{policy:?}: {inline} evictions were waited for");
         bench.sound();
     }
 }

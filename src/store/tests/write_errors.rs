@@ -39,7 +39,7 @@ fn sorted(store: &Store) -> Vec<String> {
 fn fail_sync(bench: &Bench) {
     let dir = default_dir(bench);
     let [_, _, edited] = [&b"old"[..], b"moved", b"edited"].map(|name| put(bench, name, b"value").unwrap());
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+    bench.horizon.sync_filesystem_and_save_time().unwrap();
     std::thread::sleep(limits::CLOCK_STEP);
     put(bench, b"new", b"value").unwrap();
     bench.attributes.set_pinned(put(bench, b"pinned", b"value").unwrap(), true).unwrap();
@@ -52,7 +52,7 @@ fn fail_sync(bench: &Bench) {
     let (file, _) = bench.begin_changing_edit(edited).unwrap().unwrap();
     file.write_all_at(b"more", 5).unwrap();
     bench.editor.end_edit(edited, &file).unwrap();
-    failing("syncfs", || bench.base.horizon.sync_filesystem_and_save_time()).unwrap_err();
+    failing("syncfs", || bench.horizon.sync_filesystem_and_save_time()).unwrap_err();
 }
 
 fn assert_only_synced_values_are_left(bench: &Bench) {
@@ -80,11 +80,7 @@ fn a_failed_disk_serves_nothing_and_drops_unsynced_values_when_it_works_again() 
     fail_sync(bench);
     assert_gets_fail(bench, b"old");
     assert_eq!(put(bench, b"refused", b"value").unwrap_err().errno(), libc::EIO);
-    bench
-        .base
-        .horizon
-        .sync_filesystem_and_save_time()
-        .expect_err("a second sync must not vouch for the values");
+    bench.horizon.sync_filesystem_and_save_time().expect_err("a second sync must not vouch for the values");
     for call in ["fdatasync", "syncfs"] {
         failing(call, || bench.disk_check.check_disk(false));
         assert_eq!(bench.reporter.status().state, "disk_failed");
@@ -106,7 +102,7 @@ fn a_failed_disk_defers_no_publication_so_that_the_close_reports_the_error() {
     bench.quotas.sample_disk(0).unwrap();
     let attr = crate::os::stat(&**before.file()).unwrap();
     assert!(bench.writer.reserve_for_deferred_publication(&mut before, &attr).unwrap());
-    failing("syncfs", || bench.base.horizon.sync_filesystem_and_save_time()).unwrap_err();
+    failing("syncfs", || bench.horizon.sync_filesystem_and_save_time()).unwrap_err();
     bench.quotas.sample_disk(0).unwrap();
     assert!(!bench.writer.reserve_for_deferred_publication(&mut after, &attr).unwrap());
     assert_eq!(bench.writer.publish(&mut after, false).unwrap_err().errno(), libc::EIO);
@@ -119,7 +115,7 @@ fn a_stop_or_a_crash_after_a_failed_sync_keeps_no_unsynced_value() {
         let bench = &mut bench.0;
         fail_sync(bench);
         if stops {
-            bench.lifecycle.close().unwrap_err();
+            bench.close().unwrap_err();
         }
         bench.reopen();
         assert_only_synced_values_are_left(bench);
@@ -135,10 +131,10 @@ fn a_value_that_could_not_be_deleted_yet_is_a_miss_and_new_values_are_served() {
     assert!(bench.reporter.status().state == "ready" && sorted(bench).contains(&"new".to_owned()));
     put(bench, b"later", b"value").unwrap();
     assert_eq!((get(bench, b"new"), get(bench, b"later")), (None, Some(b"value".into())));
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap_err();
+    bench.horizon.sync_filesystem_and_save_time().unwrap_err();
     bench.disk_check.check_disk(false);
     assert_eq!(sorted(bench), ["later", "old", "pinned", "renamed", "synced"]);
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+    bench.horizon.sync_filesystem_and_save_time().unwrap();
 }
 
 #[test]
@@ -146,7 +142,7 @@ fn a_failed_fsync_costs_its_own_value_only_and_a_second_does_not_save_it() {
     let bench = &Quiet::new(StoreSettings::default());
     let bench = &bench.0;
     let id = put(bench, b"k", b"value").unwrap();
-    bench.base.horizon.sync_filesystem_and_save_time().unwrap();
+    bench.horizon.sync_filesystem_and_save_time().unwrap();
     put(bench, b"unsynced", b"value").unwrap();
     let file = std::fs::File::open(bench.record(b"k")).unwrap();
     failing("fsync", || bench.attributes.sync_value(id, &file, false)).unwrap_err();

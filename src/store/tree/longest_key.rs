@@ -11,12 +11,14 @@ use crate::store::index::{NodeId, ROOT};
 impl KeyTree {
     /// The longest name that can be created in a directory, in bytes. For the root, the longest key of the default tenant.
     pub(crate) fn max_name_bytes_in_directory(&self, dir: NodeId) -> usize {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         match index.tenant_of(dir) {
-            Ok(tenant) if dir != ROOT && index.dir(dir).is_ok() => {
-                self.disk.max_key_bytes(&tenant.home.tenant).saturating_sub(index.key_bytes(dir.slot(), b""))
-            }
-            _ => self.disk.max_key_bytes(&Tenant::default_tenant()),
+            Ok(tenant) if dir != ROOT && index.dir(dir).is_ok() => self
+                .base
+                .disk
+                .max_key_bytes(&tenant.home.tenant)
+                .saturating_sub(index.key_bytes(dir.slot(), b"")),
+            _ => self.base.disk.max_key_bytes(&Tenant::default_tenant()),
         }
     }
 }

@@ -60,7 +60,7 @@ impl KeyTree {
     /// The attributes of a linked node, or of a deleted directory that is still open. `None` if it is gone or has expired.
     pub(crate) fn attr(&self, id: NodeId) -> Result<Option<NodeAttr>> {
         {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             let (Ok(node), is_linked) = (index.get(id), index.linked(id).is_ok()) else { return Ok(None) };
             if index.is_hidden_by_removal(id) {
                 return Ok(None);
@@ -83,7 +83,7 @@ impl KeyTree {
             }
         }
         // A miss would be untrue, since the value is back once the disk works.
-        self.disk.health().require_working()?;
+        self.base.disk.health().require_working()?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let LockedKey { tenant_epoch, place, .. } = &locked;
         let (file, attr) =
@@ -114,11 +114,11 @@ impl KeyTree {
             };
         if let Some(file) = file
             && (self.lifetimes.refresh_deadline_and_check_expired(id, &file, &attr)?
-                || self.horizon.may_be_damaged_by_known_write_error(id.0, &file, &attr)?)
+                || self.base.horizon.may_be_damaged_by_known_write_error(id.0, &file, &attr)?)
         {
             return Ok(None);
         }
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         match index.linked(id) {
             Ok(node) if node.blocks != attr.blocks => {
                 index.set_blocks(id, attr.blocks)?;
@@ -132,7 +132,7 @@ impl KeyTree {
 
     /// The parent directory and name of a linked node.
     pub(crate) fn parent_and_name(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let node = index.linked(id)?;
         Ok((index.parent_of(node), node.name.clone()))
     }
@@ -140,7 +140,7 @@ impl KeyTree {
     /// Finds the node that has replaced the unlinked node `id`. A replacement of another kind is ignored, because
     /// the kernel treats an inode whose file type changes as bad.
     pub(crate) fn replacing_node_of_same_kind(&self, id: NodeId) -> Option<NodeId> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let node = index.get(id).ok().filter(|n| n.state == crate::store::index::NodeState::Orphan)?;
         let is_alike =
             |next: &NodeId| index.at(next.slot()).kind == node.kind && !index.is_hidden_by_removal(*next);
@@ -152,7 +152,7 @@ impl KeyTree {
     /// Finds the value that has overwritten this one, which clients see as the same file. `None` if there is
     /// none, or it is unlinked too.
     pub(crate) fn value_that_overwrote(&self, id: NodeId) -> Option<NodeId> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index
             .overwritten
             .replacement_of(id)
@@ -161,23 +161,23 @@ impl KeyTree {
 
     /// Returns whether a node is still in the index, because it has a name or is still referenced.
     pub(crate) fn exists(&self, id: NodeId) -> bool {
-        self.index.lock().get(id).is_ok()
+        self.base.index.lock().get(id).is_ok()
     }
 
     /// Protects an open, empty value from eviction until a matching [`KeyTree::end_eviction_protection`]. Returns whether the
     /// value still has its name.
     pub(crate) fn protect_empty_value_from_eviction(&self, id: NodeId) -> bool {
-        self.index.lock().protect_open_value_from_eviction(id)
+        self.base.index.lock().protect_open_value_from_eviction(id)
     }
 
     /// Ends one [`KeyTree::protect_empty_value_from_eviction`].
     pub(crate) fn end_eviction_protection(&self, id: NodeId) {
-        self.index.lock().end_open_value_protection(id);
+        self.base.index.lock().end_open_value_protection(id);
     }
 
     /// Returns whether a node has a name: it is linked and no removal hides it, or it is staged under a directory.
     pub(crate) fn is_visible_or_staged_in_directory(&self, id: NodeId) -> bool {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.get(id).is_ok_and(|n| match n.state {
             crate::store::index::NodeState::Linked => !index.is_hidden_by_removal(id),
             state => state == crate::store::index::NodeState::Pending && index.parent_of(n) != NOWHERE,
@@ -186,20 +186,20 @@ impl KeyTree {
 
     /// Returns whether a node is a value that has not been published.
     pub(crate) fn is_unpublished_value(&self, id: NodeId) -> bool {
-        self.index.lock().get(id).is_ok_and(|n| n.state == crate::store::index::NodeState::Pending)
+        self.base.index.lock().get(id).is_ok_and(|n| n.state == crate::store::index::NodeState::Pending)
     }
 
     /// Updates a directory's times when a value is created in it. This cannot wait for the publication: the kernel
     /// rereads the times after the create, but not after the publication.
     pub(crate) fn update_dir_times_for_create(&self, dir: NodeId) {
-        if let Ok(dir) = self.index.lock().dir_mut(dir) {
+        if let Ok(dir) = self.base.index.lock().dir_mut(dir) {
             dir.update_mtime_and_ctime(Timespec::now());
         }
     }
 
     /// The tenant and key of a node, and the location of its record.
     pub(crate) fn tenant_key_and_record_location(&self, id: NodeId) -> Result<NodeKeyAndRecordLocation> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let kind = index.get(id)?.kind;
         let tenant_epoch = &index.tenant_of(id)?.home;
         let key = index.key_of(id.slot())?;
@@ -220,7 +220,7 @@ impl KeyTree {
         &self,
         ids: impl Iterator<Item = NodeId>,
     ) -> Vec<Option<(Tenant, Key)>> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let key_of = |id: NodeId| {
             index.dir(id).ok()?;
             Some((index.tenant_of(id).ok()?.home.tenant.clone(), index.key_of(id.slot()).ok()?))
@@ -230,12 +230,12 @@ impl KeyTree {
 
     /// Counts a reference to a node, to be given back with [`KeyTree::release_references`].
     pub(crate) fn add_reference(&self, id: NodeId) -> Result<()> {
-        self.index.lock().retain(id)
+        self.base.index.lock().retain(id)
     }
 
     /// Adds so many references to a node that it is never freed. Used when the kernel's real count is unknown.
     pub(crate) fn add_permanent_references(&self, id: NodeId) -> Result<()> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let node = index.get_mut(id)?;
         node.refs = node.refs.saturating_add(INHERITED_NODE_REFCOUNT);
         Ok(())
@@ -243,7 +243,7 @@ impl KeyTree {
 
     /// Notes that the kernel no longer has the inode of a directory, unless it was looked up since its invalidation.
     pub(crate) fn note_kernel_dropped_directory_inode(&self, id: NodeId) {
-        if let Ok(dir) = self.index.lock().dir_mut(id)
+        if let Ok(dir) = self.base.index.lock().dir_mut(id)
             && dir.in_kernel == KernelForgetStage::Invalidated
         {
             dir.in_kernel = KernelForgetStage::Dropped;
@@ -252,23 +252,23 @@ impl KeyTree {
 
     /// Returns whether there are references to a node.
     pub(crate) fn has_nonzero_refcount(&self, id: NodeId) -> bool {
-        self.index.lock().get(id).is_ok_and(crate::store::index::node::Node::is_referred_to)
+        self.base.index.lock().get(id).is_ok_and(crate::store::index::node::Node::is_referred_to)
     }
 
     /// Releases `n` references to a node.
     pub(crate) fn release_references(&self, id: NodeId, n: u64) {
-        self.index.lock().release(id, n);
+        self.base.index.lock().release(id, n);
     }
 
     /// Returns whether `dir` is the parent directory of a node.
     pub(crate) fn is_entry_of(&self, id: NodeId, dir: NodeId) -> bool {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.get(id).is_ok_and(|node| index.parent_of(node) == dir)
     }
 
     /// A linked node's parent directory.
     pub(crate) fn parent(&self, id: NodeId) -> Result<NodeId> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let parent = index.get(id)?.parent;
         Ok(index.id_of(parent))
     }
@@ -283,49 +283,49 @@ impl KeyTree {
             .records
             .tenant_epoch_of(parent)
             .is_ok_and(|tenant_epoch| tenant_epoch.fence.closed_towards().is_some());
-        let hides_values =
-            self.lifetimes.ttl_tracking_state().is_any_ttl_in_use() || self.disk.health().has_ever_failed();
+        let hides_values = self.lifetimes.ttl_tracking_state().is_any_ttl_in_use()
+            || self.base.disk.health().has_ever_failed();
         !is_closed && (!hides_values || self.records.child(parent, name).is_none())
     }
 
     /// The directory and name that a key has, or would have if it existed.
     pub(crate) fn parent_and_name_of_key(&self, tenant: &Tenant, key: &Key) -> Result<(NodeId, Box<[u8]>)> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        self.index.lock().parent_and_name_for_key(tenant_epoch.number, key)
+        self.base.index.lock().parent_and_name_for_key(tenant_epoch.number, key)
     }
 
     /// The directory node that holds a tenant's pathless keys, which no path can name.
     pub(crate) fn directory_for_non_path_keys(&self, tenant: &Tenant) -> Result<NodeId> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(self.index.lock().tenants[tenant_epoch.number as usize].unspelled)
+        Ok(self.base.index.lock().tenants[tenant_epoch.number as usize].unspelled)
     }
 
     /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the directory that
     /// holds the keys which no path can name, where it is the tenant's directory.
     pub(crate) fn access_controlling_directory(&self, dir: NodeId) -> NodeId {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let tenant = index.tenant_of(dir).ok().filter(|t| t.unspelled == dir);
         tenant.map_or(dir, |t| t.node)
     }
 
     /// Returns whether a node is a directory that its tenant keeps across the removal in progress.
     pub(crate) fn is_directory_kept_across_removal(&self, id: NodeId) -> bool {
-        self.index.lock().get(id).is_ok_and(|node| node.dir.as_ref().is_some_and(|dir| dir.returns))
+        self.base.index.lock().get(id).is_ok_and(|node| node.dir.as_ref().is_some_and(|dir| dir.returns))
     }
 
     /// Returns whether a node still exists but is hidden by a removal.
     pub(crate) fn is_hidden_by_removal(&self, id: NodeId) -> bool {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.get(id).is_ok() && index.is_hidden_by_removal(id)
     }
 
     /// Checks the index's totals and links while other operations go on. Returns a sentence for each inconsistency.
     pub(crate) fn check_index_consistency(&self) -> Vec<String> {
-        let _alone = self.index.auditing.lock();
+        let _alone = self.base.index.auditing.lock();
         let mut found = Vec::new();
         let step = LongStep::begin(LongStepKind::Checking);
         loop {
-            let mut index = self.index.lock();
+            let mut index = self.base.index.lock();
             // Bypass the guard's `DerefMut`, which marks the index as changed: the audit alters nothing checked.
             let (slots, sums) = index
                 .index
@@ -346,18 +346,18 @@ impl KeyTree {
     /// Corrupts a tenant's key count, for tests of [`KeyTree::check_index_consistency`].
     #[cfg(test)]
     pub(crate) fn corrupt_key_count_for_test(&self, tenant: crate::key::Tenant) {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         let entry = index.tenants.iter_mut().find(|t| t.home.tenant == tenant);
         entry.expect("the tenant is there").usage.keys += 1;
         index.changed = false;
     }
 
     pub(crate) fn key_count(&self) -> u64 {
-        self.index.lock().usage.keys
+        self.base.index.lock().usage.keys
     }
 
     /// Counts a node's file as open until the returned guard is dropped.
     pub(crate) fn count_as_open(&self, id: NodeId) -> OpenGuard {
-        OpenGuard::new(&self.index, id)
+        OpenGuard::new(&self.base.index, id)
     }
 }

@@ -21,17 +21,17 @@ fn may_enter(index: &Index, tenant_dir: NodeId, who: &Credentials) -> bool {
 impl KeyTree {
     /// Whether the files of a node's tenant behave as on ext4.
     pub(crate) fn is_plain(&self, id: NodeId) -> bool {
-        self.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.is_plain())
+        self.base.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.is_plain())
     }
 
     /// Whether `who` may enter a tenant's directory.
     pub(crate) fn is_tenant_open_to(&self, dir: NodeId, who: &Credentials) -> bool {
-        may_enter(&self.index.lock(), dir, who)
+        may_enter(&self.base.index.lock(), dir, who)
     }
 
     /// The tenants whose directories `who` may enter.
     pub(crate) fn tenants_open_to(&self, who: &Credentials) -> BTreeSet<Tenant> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index
             .tenants
             .iter()
@@ -43,7 +43,7 @@ impl KeyTree {
     /// The epoch that programs see for a tenant. Unlike the epoch on the disk, it is never below the minimum that the
     /// ledger keeps for the names of deleted tenants.
     pub(crate) fn epoch_shown_to_programs(&self, tenant_epoch: &TenantEpoch) -> Epoch {
-        self.root.storage.epoch_shown_to_programs(&tenant_epoch.tenant, tenant_epoch.epoch)
+        self.base.root.storage.epoch_shown_to_programs(&tenant_epoch.tenant, tenant_epoch.epoch)
     }
 
     /// Refuses a conditional write whose value belongs to another epoch than its writer expects.
@@ -66,12 +66,12 @@ impl KeyTree {
     /// The directory node of a tenant.
     pub(crate) fn tenant_node(&self, tenant: &Tenant) -> Result<NodeId> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(self.index.lock().tenants[tenant_epoch.number as usize].node)
+        Ok(self.base.index.lock().tenants[tenant_epoch.number as usize].node)
     }
 
     /// Finds the tenant whose directory node has this slot of the index.
     pub(crate) fn tenant_of_directory_slot(&self, slot: u32) -> Result<Tenant> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let number = index.nodes.get(slot as usize).map(|node| node.tenant as usize);
         let entry = number.and_then(|number| index.tenants.get(number));
         entry
@@ -88,6 +88,6 @@ impl KeyTree {
     /// A tenant's own limits.
     pub(crate) fn tenant_limits(&self, tenant: &Tenant) -> Result<TenantLimits> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(TenantLimits::of(&self.index.lock().tenants[tenant_epoch.number as usize]))
+        Ok(TenantLimits::of(&self.base.index.lock().tenants[tenant_epoch.number as usize]))
     }
 }

@@ -63,7 +63,7 @@ impl WriteWatch {
     /// background eviction, because a round of evictions can take long and writers could fill the disk meanwhile.
     pub(in crate::store) fn start_sampling_thread(self: &Arc<Self>) -> Result<()> {
         let watch = Arc::downgrade(self);
-        let writes = Arc::clone(&self.writes);
+        let writes = Arc::clone(&self.base.writes);
         let run = move || {
             os::process::stand_back(limits::WATCH_NICE);
             writes.run_sampling_loop(|| watch.upgrade().inspect(WriteWatch::sample_writes).is_some());
@@ -73,16 +73,16 @@ impl WriteWatch {
 
     /// Registers `cut_off`, which disables the mount's open descriptors of a discarded value. It is called at every sample.
     pub(crate) fn set_disable_descriptors_callback(&self, cut_off: DisableDescriptorsCallback) {
-        self.writes.set_disable_descriptors_callback(cut_off);
+        self.base.writes.set_disable_descriptors_callback(cut_off);
     }
 
     /// Runs one round of sampling: measures the values being written, and discards those that cannot be kept.
     pub(crate) fn sample_writes(self: &Arc<Self>) {
-        let round = self.writes.round.lock();
+        let round = self.base.writes.round.lock();
         let quota = self.quotas.quota_bytes();
         let mut samples = self.meter.sample_all_written_files();
         // Measure the disk after listing the values, so that no value is discarded for a shortage from before its creation.
-        let space = self.disk.measure_space_without_blocking();
+        let space = self.base.disk.measure_space_without_blocking();
         let is_full = space.is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES);
         let watched = samples.len();
         let now = Instant::now();
@@ -105,10 +105,10 @@ impl WriteWatch {
         let is_room_needed = open_bytes > quota.saturating_add(limits::STAGED_RUSH_BYTES)
             || is_disk_short && lost_bytes > limits::EDIT_ON_FULL_DISK_BYTES;
         let lost_grew = lost.iter().any(|sample| sample.grew_in_round(now));
-        let is_disk_near = self.disk.free_space_samples().token_if_space_is_ample().is_none()
+        let is_disk_near = self.base.disk.free_space_samples().token_if_space_is_ample().is_none()
             && samples.iter().any(|l| l.state.allows_passthrough());
         let near = (near || is_disk_near || lost_grew) && watched <= limits::WATCHED_CLOSELY;
-        self.writes.store_sampled_bytes(holdings.written_bytes() + granted, near);
+        self.base.writes.store_sampled_bytes(holdings.written_bytes() + granted, near);
         drop(round);
         for (n, sample) in lost.iter().enumerate() {
             self.discard_sampled_value(sample, is_room_needed, n < limits::EMPTIED_AT_ONCE);
@@ -124,20 +124,20 @@ impl WriteWatch {
         holdings: OpenFileSpaceSnapshot,
         sampled_at: Instant,
     ) {
-        if !self.disk.shows_writes_late() {
+        if !self.base.disk.shows_writes_late() {
             return;
         }
         let worst = holdings.with_written_bytes_taken_from_free_space();
         let mut grown = kept.iter().filter(|sample| sample.grew_in_round(sampled_at));
         if grown.any(|sample| worst.first_shortage_refusing_tenant(sample.growth.tenant).is_some())
-            && let Err(e) = self.disk.measure_space_syncing_if_low(u64::MAX)
+            && let Err(e) = self.base.disk.measure_space_syncing_if_low(u64::MAX)
         {
             log::debug!("cannot sync the store to measure the space of open files: {e}");
         }
     }
 
     fn update_open_written_bytes(&self, written: BytesByTenant) {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         if index.open_bytes.written != written {
             index.open_bytes.written = written;
         }
@@ -183,7 +183,8 @@ impl WriteWatch {
         let WrittenFileSizeSample { state, size_bytes, growth, .. } = sample;
         let risk = UnseenWriteFailureRisk {
             is_full: is_disk_full,
-            was_short: state.may_have_lost_write_to_full_disk(*size_bytes, self.disk.free_space_samples()),
+            was_short: state
+                .may_have_lost_write_to_full_disk(*size_bytes, self.base.disk.free_space_samples()),
             is_preallocated: state.is_preallocated(*size_bytes),
             is_readable: state.is_readable(),
             uncounted_bytes: sample.bytes,
@@ -224,7 +225,7 @@ impl WriteWatch {
             .for_each(|sample| *edited.entry(sample.growth.tenant).or_default() += sample.growth.bytes);
         for sample in edits {
             let id = sample.node;
-            if !self.writes.has_stopped_growing(id, sample.growth.bytes, now) {
+            if !self.base.writes.has_stopped_growing(id, sample.growth.bytes, now) {
                 continue;
             }
             if sample.bytes == 0 {
@@ -232,7 +233,7 @@ impl WriteWatch {
                 continue;
             }
             let quota =
-                self.index.lock().tenants.get(sample.growth.tenant as usize).and_then(|t| t.quota_bytes);
+                self.base.index.lock().tenants.get(sample.growth.tenant as usize).and_then(|t| t.quota_bytes);
             if !sample.growth.is_granted && quota.is_some_and(|quota| edited[&sample.growth.tenant] > quota) {
                 continue;
             }
@@ -244,7 +245,7 @@ impl WriteWatch {
                 decide_whether_file_may_grow(&growth, GrowthCheckOccasion::Write)
             {
                 // The value no longer fits, because this loop has just added another value's growth to usage.
-                self.writes.fail_edit(id);
+                self.base.writes.fail_edit(id);
                 continue;
             }
             // If this unpins the value, the writer gets the error when it closes the file.
@@ -275,7 +276,7 @@ impl WriteWatch {
             watch.upgrade().is_some_and(|watch| {
                 (!is_edited || watch.capacity.evict_overgrown_open_value(node))
                     // `&` does not short-circuit: each call begins to stop its own descriptors, so both must run.
-                    && watch.survivors.disable_descriptors_of_discarded(node, is_room_needed) & watch.writes.disable_descriptors(node, &lost, is_room_needed)
+                    && watch.survivors.disable_descriptors_of_discarded(node, is_room_needed) & watch.base.writes.disable_descriptors(node, &lost, is_room_needed)
             })
         };
         // If the last attempt skipped the truncation, start a background thread only if the space is needed now.

@@ -20,10 +20,10 @@ impl ValueWriter {
         }
         let plain = staged.name.trim_end_matches(CLOSED_SUFFIX).trim_end_matches(HELD_SUFFIX);
         let name = format!("{plain}{suffix}");
-        let staging = self.disk.staging();
+        let staging = self.base.disk.staging();
         let rename = || staging.rename(&staged.name, staging, &name, RenameHow::Replace);
-        self.disk.spare_blocks().release_and_retry_if_disk_full(rename)?;
-        self.writes.rename_staged(&staged.name, &name);
+        self.base.disk.spare_blocks().release_and_retry_if_disk_full(rename)?;
+        self.base.writes.rename_staged(&staged.name, &name);
         staged.name = name;
         Ok(())
     }
@@ -43,7 +43,7 @@ impl ValueWriter {
     /// Refuses the growth of a staged value, if the quotas would then refuse its publication.
     pub(crate) fn require_room_to_publish(&self, id: NodeId, growth: StagedGrowth) -> Result<()> {
         let StagedGrowth { bytes: needed, uid } = growth;
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         if index.has_space_grant_of_at_least(id, needed) {
             return Ok(());
         }

@@ -18,7 +18,7 @@ impl ValueWriter {
     /// run one at a time, and each first checks the quotas against all open files.
     pub(crate) fn allocate(&self, id: NodeId, file: &File, is_edited: bool, range: Allocation) -> Result<()> {
         let Allocation { mode, offset, length } = range;
-        let tenant = self.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
+        let tenant = self.base.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
         let allocate = || {
             self.capacity
                 .run_with_eviction_on_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length))
@@ -44,14 +44,14 @@ impl ValueWriter {
     /// up the room that the record's metadata needs.
     pub(crate) fn reserve_xattr_space_for_metadata(&self, id: NodeId, file: &File) -> Result<()> {
         let (tenant_epoch, key) = {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             // A node that is gone will not be published, and needs no space for metadata.
             let Ok(node) = index.get(id) else { return Ok(()) };
             let Ok(key) = index.key_of(id.slot()) else { return Ok(()) };
             (Arc::clone(&index.tenants[node.tenant as usize].home), key)
         };
         let record = Record { checksum: Some(0), ..tenant_epoch.new_record_metadata(RecordKind::File, key) };
-        match self.disk.write_attribute(file, record::XATTR, &record.encode()?, XattrMode::Create) {
+        match self.base.disk.write_attribute(file, record::XATTR, &record.encode()?, XattrMode::Create) {
             Err(e) if e.kind() != Kind::Exists => Err(e),
             _ => Ok(()),
         }

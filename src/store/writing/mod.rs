@@ -1,6 +1,4 @@
 //! `ValueWriter` stages new values and publishes them. It owns no state: each value's state is in its `Staged`.
-//!
-//! It may call `WriteWatch`, `InheritedOpenFileTracker`, `ValueEditor`, and the lower-level components among its fields.
 
 mod closed;
 mod growth;
@@ -12,22 +10,15 @@ mod unnamed;
 use std::sync::Arc;
 
 use crate::store::base::Base;
-use crate::store::counters::Counters;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::editing::ValueEditor;
 use crate::store::eviction::Evictor;
 use crate::store::hits::HitCounter;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
-use crate::store::root::run_state::StartupRecoveryState;
-use crate::store::root::store_root::StoreRoot;
 use crate::store::space::SpaceAllocator;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tree::KeyTree;
@@ -48,19 +39,13 @@ pub(crate) struct ValueWriter {
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
-    disk: Arc<Disk>,
-    horizon: Arc<LastSyncTracker>,
-    index: Arc<CheckedIndexLock>,
-    writes: Arc<OpenWriteTable>,
-    run_state: Arc<StartupRecoveryState>,
-    counters: Arc<Counters>,
-    root: Arc<StoreRoot>,
+    base: Arc<Base>,
 }
 
 impl ValueWriter {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &Base,
+        base: &Arc<Base>,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
@@ -89,19 +74,13 @@ impl ValueWriter {
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),
-            disk: Arc::clone(&base.disk),
-            horizon: Arc::clone(&base.horizon),
-            index: Arc::clone(&base.index),
-            writes: Arc::clone(&base.writes),
-            run_state: Arc::clone(&base.run_state),
-            counters: Arc::clone(&base.counters),
-            root: Arc::clone(&base.root),
+            base: Arc::clone(base),
         }
     }
 }
 
 impl std::fmt::Debug for ValueWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ValueWriter({})", self.root.path.display())
+        write!(f, "ValueWriter({})", self.base.root.path.display())
     }
 }

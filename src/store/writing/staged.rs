@@ -163,7 +163,7 @@ impl Staged {
 
     /// Allows passthrough writes to the value, if the disk has ample free space (see `disk/headroom.rs`).
     pub fn leave_to_kernel(&self) {
-        self.state.allow_passthrough(self.writer.disk.free_space_samples());
+        self.state.allow_passthrough(self.writer.base.disk.free_space_samples());
     }
 
     /// Returns whether the value has lost data, so that it can never be published.
@@ -185,7 +185,11 @@ impl Staged {
     /// from before the copy, so that the publication can detect and merge later changes.
     pub(crate) fn inherit_from(&mut self, old: &File, attr: &Attr) -> Result<()> {
         self.inheritance = AttributeInheritance::Copied { ino: attr.ino, ctime: attr.ctime };
-        self.writer.disk.spare_blocks().release_and_retry_if_disk_full(|| copy_attributes(old, &self.file))
+        self.writer
+            .base
+            .disk
+            .spare_blocks()
+            .release_and_retry_if_disk_full(|| copy_attributes(old, &self.file))
     }
 
     /// Makes this value inherit the attributes and the pin of any value that it replaces at its publication. That matters
@@ -214,7 +218,7 @@ impl Staged {
     /// Writes the data to the disk, so that the record can be flagged as synced. After a failure the value is never
     /// published.
     pub fn write_out(&mut self) -> Result<()> {
-        if !self.writer.root.notes_syncs {
+        if !self.writer.base.root.notes_syncs {
             return self.sync_or_mark_failed(|file| os::sync_file(file));
         }
         self.sync_or_mark_failed(|file| os::write_out(file))?;
@@ -244,10 +248,10 @@ impl Staged {
         let is_lost = self.is_doomed()
             && self.lost().kind() == Kind::NoSpace
             && self.state.mark_failed_unless_claimed();
-        if !is_lost || !self.writer.writes.disable_descriptors(self.node, &self.state, false) {
+        if !is_lost || !self.writer.base.writes.disable_descriptors(self.node, &self.state, false) {
             return;
         }
-        match self.writer.disk.truncate_to_release_blocks(&self.file) {
+        match self.writer.base.disk.truncate_to_release_blocks(&self.file) {
             Ok(()) => self.has_freed_room = true,
             Err(e) => log::warn!("cannot free the room of a discarded value: {e}"),
         }
@@ -259,12 +263,12 @@ impl Staged {
             self.progress = PublishProgress::Discarded;
             // Only unlink the file. A program that has it open may keep writing, so its size is still sampled until this
             // `Staged` is dropped.
-            if let Err(e) = self.writer.disk.staging().unlink(&self.name) {
+            if let Err(e) = self.writer.base.disk.staging().unlink(&self.name) {
                 log::warn!(
                     "cannot delete a discarded value; it stays in data/.staging until the next start: {e}"
                 );
             }
-            self.writer.index.lock().abandon(self.node);
+            self.writer.base.index.lock().abandon(self.node);
         }
         self.release_reserved_space();
     }
@@ -273,10 +277,10 @@ impl Staged {
 impl Drop for Staged {
     fn drop(&mut self) {
         self.discard();
-        self.writer.index.lock().release_space_grant_unless_written(self.node);
+        self.writer.base.index.lock().release_space_grant_unless_written(self.node);
         // The writer of a discarded value could still write to its file, so its size was still sampled. Stop that now.
         if self.progress == PublishProgress::Discarded {
-            self.writer.writes.forget_staged(&self.name);
+            self.writer.base.writes.forget_staged(&self.name);
         }
     }
 }
@@ -307,8 +311,8 @@ impl ValueWriter {
         owner: Owner,
     ) -> Result<Staged> {
         let ready = || {
-            self.disk.take_precreated_file(owner.mode & 0o7777, |made| {
-                self.horizon.predicts_sync_before_publishing(made)
+            self.base.disk.take_precreated_file(owner.mode & 0o7777, |made| {
+                self.base.horizon.predicts_sync_before_publishing(made)
             })
         };
         self.stage_in_precreated_or_new_file(parent, name, RecordKind::File, owner, ready)
@@ -317,20 +321,21 @@ impl ValueWriter {
 
     /// Creates a staging file in advance for the next temporary file, while a client is still writing its current value.
     pub(crate) fn precreate_file_for_next_value(&self) {
-        if self.disk.has_ample_free_space() {
-            self.disk.precreate_staging_file();
+        if self.base.disk.has_ample_free_space() {
+            self.base.disk.precreate_staging_file();
         }
     }
 
     /// Counts a refused put of the tenant of `parent`, if `error` is a lack of room. An engine's put may begin with a mkdir.
     pub(in crate::store) fn count_if_refused(&self, parent: NodeId, error: &Error) {
         let Some(cause) = error.shortage() else { return };
-        let counter = self.index.lock().tenant_of(parent).map(|tenant| self.refusal_counter(&tenant.home));
+        let counter =
+            self.base.index.lock().tenant_of(parent).map(|tenant| self.refusal_counter(&tenant.home));
         counter.iter().for_each(|counter| counter.count(cause, false));
     }
 
     fn refusal_counter(&self, tenant_epoch: &TenantEpoch) -> RefusalCounter {
-        RefusalCounter { store: Arc::clone(&self.counters), tenant: Arc::clone(&tenant_epoch.counters) }
+        RefusalCounter { store: Arc::clone(&self.base.counters), tenant: Arc::clone(&tenant_epoch.counters) }
     }
 
     /// Stages a value in the precreated file that `ready` returns, or in a new file if it returns `None`.
@@ -343,7 +348,7 @@ impl ValueWriter {
         ready: impl FnOnce() -> Option<PrecreatedStagingFile>,
     ) -> Result<Staged> {
         let (tenant_epoch, replaces) = {
-            let index = self.index.lock();
+            let index = self.base.index.lock();
             index.dir(parent)?;
             self.records.refuse_long_key(&index, parent, name)?;
             (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name))
@@ -364,18 +369,18 @@ impl ValueWriter {
                 let name = format!(
                     "{}.{}",
                     Digest::of(&tenant_epoch.tenant, name, kind),
-                    self.disk.next_file_name_serial()
+                    self.base.disk.next_file_name_serial()
                 );
-                let create = || self.disk.staging().create_file(&name, owner.mode & 0o7777);
+                let create = || self.base.disk.staging().create_file(&name, owner.mode & 0o7777);
                 let file =
                     self.capacity.retry_with_eviction_and_spare_blocks(tenant, replaces.is_some(), || {
-                        self.disk.retry_after_recreating_directories(create)
+                        self.base.disk.retry_after_recreating_directories(create)
                     })?;
                 (name, file)
             }
         };
         let made = (|| {
-            self.disk.chown_unless_daemon_owned(&file, owner.uid, owner.gid)?;
+            self.base.disk.chown_unless_daemon_owned(&file, owner.uid, owner.gid)?;
             // The owner change drops set-id bits, and the daemon's umask may have taken others.
             if owner.mode & 0o7000 != 0 {
                 os::chmod(&file, owner.mode)?;
@@ -385,12 +390,12 @@ impl ValueWriter {
                 RecordKind::File | RecordKind::Symlink => None,
             })
         })();
-        let dir = made.or_else(|e| self.disk.staging().unlink(&staged_name).and(Err(e)))?;
-        let node = self.index.lock().add_pending(parent, name, tenant_epoch.number, kind, dir);
+        let dir = made.or_else(|e| self.base.disk.staging().unlink(&staged_name).and(Err(e)))?;
+        let node = self.base.index.lock().add_pending(parent, name, tenant_epoch.number, kind, dir);
         let file = Arc::new(file);
         let state = Arc::new(StagedState::of_put(self.refusal_counter(&tenant_epoch)));
         if kind == RecordKind::File {
-            self.writes.add_staged(&tenant_epoch, node, &staged_name, &file, &state);
+            self.base.writes.add_staged(&tenant_epoch, node, &staged_name, &file, &state);
             self.meter.wake_file_size_sampler();
         }
         let staged = Staged {
@@ -412,7 +417,7 @@ impl ValueWriter {
             state,
             passing: self.reader.new_checksum().filter(|_| kind == RecordKind::File),
             stated_checksum: None,
-            edits: self.writes.edit_count_of(node),
+            edits: self.base.writes.edit_count_of(node),
             room: None,
             record: None,
             closed_bytes: None,
@@ -438,7 +443,7 @@ impl ValueWriter {
         let size_bytes = os::stat(file)?.size_bytes;
         let done = self.allocate(id, file, false, range);
         match &done {
-            Ok(()) => state.note_allocation(range, size_bytes, self.disk.free_space_samples()),
+            Ok(()) => state.note_allocation(range, size_bytes, self.base.disk.free_space_samples()),
             Err(e) if e.is_of_disk() && !e.is_full_disk() => state.mark_failed_with_cause(e),
             Err(e) => state.note_growth_refused(e),
         }
@@ -456,7 +461,7 @@ impl ValueWriter {
 
     /// Moves a staged value to the entry `name` of `parent` before it is published.
     pub(crate) fn move_staged_to_entry(&self, staged: &Staged, parent: NodeId, name: &[u8]) -> Result<()> {
-        let mut index = self.index.lock();
+        let mut index = self.base.index.lock();
         index.dir(parent)?;
         if index.tenant_of(parent)?.home.number != staged.tenant_epoch.number {
             return Err(Error::new(Kind::CrossTenant, "a key cannot move to another tenant"));
@@ -469,7 +474,7 @@ impl ValueWriter {
     /// Returns the key that a staged value will get, and the node that has that key now. Fails if that node
     /// cannot be replaced.
     pub(in crate::store) fn target_key_and_node(&self, staged: &Staged) -> Result<(Key, Option<NodeId>)> {
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         let node = index.get(staged.node)?;
         let parent = index.parent_of(node);
         index.dir(parent)?;
@@ -486,11 +491,12 @@ impl ValueWriter {
 
     /// Creates an unlinked file on the store's filesystem, for probing what that filesystem supports.
     pub(crate) fn create_unlinked_probe_file(&self) -> Result<std::fs::File> {
-        let name = format!("probe.{}", self.disk.next_file_name_serial());
+        let name = format!("probe.{}", self.base.disk.next_file_name_serial());
         let create = || {
-            self.disk
+            self.base
+                .disk
                 .spare_blocks()
-                .release_and_retry_if_disk_full(|| self.disk.staging().create_file(&name, 0o600))
+                .release_and_retry_if_disk_full(|| self.base.disk.staging().create_file(&name, 0o600))
         };
         let file = match create() {
             // The mount calls this before background eviction has started, so evict here.
@@ -500,7 +506,7 @@ impl ValueWriter {
             }
             created => created?,
         };
-        self.disk.staging().unlink(&name)?;
+        self.base.disk.staging().unlink(&name)?;
         Ok(file)
     }
 }

@@ -40,7 +40,7 @@ impl ValueWriter {
     ) -> Result<()> {
         let tenant_epoch = &Arc::clone(&staged.tenant_epoch);
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let index = self.index.lock();
+        let index = self.base.index.lock();
         index.dir(dir)?;
         if !staged.is_staged() || index.child(dir, name).is_some() {
             return Ok(());
@@ -60,6 +60,6 @@ impl ValueWriter {
 
     /// Takes a staged value's name away. Does nothing to a value that is published or discarded.
     pub(crate) fn remove_staged_name(&self, staged: &Staged) {
-        self.index.lock().retarget(staged.node, NOWHERE, b"");
+        self.base.index.lock().retarget(staged.node, NOWHERE, b"");
     }
 }

@@ -45,12 +45,8 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
 
 /// If the tenants file was applied to a stand-in store, saves it there, so that it is applied to the real store later.
 fn save_if_applied_to_stand_in(applied_to: &Store, file: &TenantsFile) {
-    let dir = applied_to
-        .base
-        .disk
-        .is_stand_in_store()
-        .then(|| StandInDir::of_process(std::process::id()))
-        .flatten();
+    let dir =
+        applied_to.disk.is_stand_in_store().then(|| StandInDir::of_process(std::process::id())).flatten();
     if let Some(Err(e)) = dir.map(|dir| dir.save_tenants_file(&file.text)) {
         log::error!("{e} (reload once the store serves)");
     }
@@ -100,7 +96,7 @@ impl PendingTenantsFile {
     pub(super) fn apply(&mut self, store: &Store, lacks_settings: bool) -> Result<()> {
         let file = std::mem::replace(&mut self.file, Ok(None));
         let stand_in = self.stand_in.take();
-        let needs_file = if store.base.disk.is_stand_in_store() {
+        let needs_file = if store.disk.is_stand_in_store() {
             lacks_settings && !self.store_lacks_file
         } else {
             self.store_lacks_file
@@ -114,7 +110,7 @@ impl PendingTenantsFile {
             if self.continues_mount {
                 store.tenants.check_declared_reserves(&file)?;
             }
-            match stand_in.filter(|_| !store.base.disk.is_stand_in_store()) {
+            match stand_in.filter(|_| !store.disk.is_stand_in_store()) {
                 Some(stand_in) => {
                     store
                         .tenants
@@ -130,7 +126,7 @@ impl PendingTenantsFile {
             Err(e) if self.applies != Some(true) => {
                 let message = format!("the tenants stay as they were: {e}");
                 log::error!("{message}");
-                store.base.errors.note_private_error(message);
+                store.errors.note_private_error(message);
                 Ok(())
             }
             applied => applied,

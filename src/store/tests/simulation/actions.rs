@@ -204,7 +204,7 @@ impl World<'_> {
                     TenantsFile { path: "tenants.toml".into(), text: String::new(), tenants: vec![declared] };
                 store.tenants.apply_tenants_file(&file, &|_, _| {})?;
                 // The store gives a reason exactly when the declared limits are not in force. That counts as a refusal.
-                let misfit = store.base.errors.unapplied_limits_reason(&tenant("b"));
+                let misfit = store.errors.unapplied_limits_reason(&tenant("b"));
                 let wanted = store.tenants.declared_limits(&tenant("b"), *new);
                 assert_eq!(
                     misfit.is_none(),
@@ -245,7 +245,7 @@ impl World<'_> {
             }
             Op::Background => {
                 store.watch.sample_writes();
-                store.base.disk.delete_idle_precreated_files(true);
+                store.disk.delete_idle_precreated_files(true);
                 store.evicting.scan_deadlines_and_delete_expired(TimeSlice::endless());
                 store.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
                 store.evicting.reclaim_excess_empty_directories(TimeSlice::endless());
@@ -268,7 +268,7 @@ impl World<'_> {
                 }
                 self.writers.fill_with(|| None);
                 self.open_files.let_go_of_all();
-                store.lifecycle.close()
+                store.close()
             }
             Op::Restart { .. } if self.disk.has_handles => {
                 self.keep_files_open(false);
@@ -389,7 +389,7 @@ pub(super) fn epoch_attributes(store: &Store, name: &str) -> Vec<String> {
 fn miss_in_stand_in(store: &std::sync::Arc<crate::store::Store>, path: &Path) -> Result<()> {
     let id = node(store, path)?;
     let identity = store.tree.tenant_key_and_record_location(id)?;
-    let is_unevictable = store.records.is_pinned(id) || store.base.index.lock().is_never_evicted(id);
+    let is_unevictable = store.records.is_pinned(id) || store.index.lock().is_never_evicted(id);
     let dir = tempfile::tempdir().unwrap();
     let mut names = AbsentNames::read(dir.path().into()).unwrap();
     names.note(&identity.tenant, &identity.key, Absence::Missed).unwrap();

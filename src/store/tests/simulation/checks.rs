@@ -132,7 +132,7 @@ impl World<'_> {
     }
 
     pub(super) fn evictions(&self) -> Evictions {
-        let counters = &self.store().base.counters;
+        let counters = &self.store().counters;
         let expired = counters.evictions[Reason::Expired as usize].load(Ordering::Relaxed);
         Evictions {
             for_room: counters.evicted_keys() - expired,
@@ -145,7 +145,7 @@ impl World<'_> {
     pub(super) fn read_accounts(&self) -> BTreeMap<&'static str, Account> {
         let account = |name: &'static str| {
             let number = self.store().records.tenant_epoch(&tenant(name)).ok()?.number;
-            let index = self.store().base.index.lock();
+            let index = self.store().index.lock();
             let attached = index
                 .linked_slots()
                 .filter(|&s| index.at(s).tenant == number && index.is_served_from_legacy_dir(index.id_of(s)));
@@ -189,7 +189,6 @@ impl World<'_> {
             self.writers.iter().flatten().map(|writer| writer.data.length as u64 + 2 * BLOCK_BYTES).sum();
         let moving: usize = self
             .store()
-            .base
             .index
             .lock()
             .tenants
@@ -217,7 +216,7 @@ impl World<'_> {
         self.is_full
             || matches!(op, Op::Evict { .. })
             || self.is_squeezed
-            || self.store().base.index.lock().unlinked_bytes > STORE_QUOTA_BYTES
+            || self.store().index.lock().unlinked_bytes > STORE_QUOTA_BYTES
             || used + needs + if self.is_under_pressure { written } else { 0 } > low(STORE_QUOTA_BYTES)
             || self.binding.counts_keys() && self.binding_use().1 + WRITERS as u64 + 2 > low(MOST_KEYS)
             || self.binding.counts_keys() && self.tenant_of(op).is_some_and(has_many_empty_keys)
@@ -583,14 +582,14 @@ impl World<'_> {
             let writers = self.writers.iter().flatten().count();
             let values = staged.iter().filter(|name| !name.starts_with("ready.")).count();
             require!(values <= writers, "staging is not emptied: {staged:?}");
-            require!(store.base.index.lock().reserved_bytes == 0, "room stays reserved");
+            require!(store.index.lock().reserved_bytes == 0, "room stays reserved");
         }
         if matches!(outcome.op, Op::Background)
             && self.writers.iter().all(Option::is_none)
             && self.open_files.holds_nothing()
             && !is_excused("removed tenants leave memory", &[(outcome.had_loans, "records that may be lent")])
         {
-            let entries = store.base.index.lock().tenants_in_use();
+            let entries = store.index.lock().tenants_in_use();
             // A file that is open from before a crash refers to its tenant, as any open file does.
             let allowed = accounts.len()..=accounts.len() + store.survivors.all().len();
             require!(allowed.contains(&entries), "removed tenants stay in memory: {entries} entries");
@@ -606,7 +605,7 @@ impl World<'_> {
                 .tenant_epoch(&tenant(name))
                 .map_or(u32::MAX, |tenant_epoch| tenant_epoch.number)
         });
-        self.store().base.index.lock().retentions.usage(number)
+        self.store().index.lock().retentions.usage(number)
     }
 
     fn check_quotas(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
@@ -687,7 +686,7 @@ impl World<'_> {
         };
         let Some(value) = self.model.value(path) else { return Ok(()) };
         let read_bytes = || {
-            let index = self.store().base.index.lock();
+            let index = self.store().index.lock();
             index
                 .tenants
                 .iter()

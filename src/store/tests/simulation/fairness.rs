@@ -46,7 +46,7 @@ impl Drop for LaterPuts {
 
 /// The room under both the store's quota and the tenant's. `None` if one of them is exceeded.
 fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
-    let index = store.base.index.lock();
+    let index = store.index.lock();
     let in_store = store.quotas.quota_bytes().checked_sub(index.usage_against_store_quota().bytes)?;
     let quota = index.tenants[tenant_epoch.number as usize].quota_bytes.unwrap_or(u64::MAX);
     let in_tenant = quota.checked_sub(index.bytes_against_tenant_quota(tenant_epoch.number))?;
@@ -55,7 +55,7 @@ fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
 
 /// Returns whether a later put of one block gets free space that a waiting, larger put is still collecting.
 fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
-    let wanted = store.base.index.lock().waiting.total_usage_to_add(Some(tenant_epoch.number)).bytes;
+    let wanted = store.index.lock().waiting.total_usage_to_add(Some(tenant_epoch.number)).bytes;
     let is_due =
         free_bytes(store, tenant_epoch).is_some_and(|free| (GRANT_BLOCK_BYTES..wanted).contains(&free));
     if !is_due || is_excused("a waiting put keeps its room", &[]) {

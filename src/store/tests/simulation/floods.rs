@@ -73,7 +73,7 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
                 store.evicting.evict_to_watermarks();
             }
             let taken = {
-                let index = store.base.index.lock();
+                let index = store.index.lock();
                 index.tenant_of(flooder).unwrap().charged_bytes() + index.unlinked_bytes
             };
             assert!(taken <= quota_bytes + 2 * VALUE.len() as u64, "{what}, {evict:?}: {taken}");
@@ -82,7 +82,7 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
             assert_eq!(lost, 0, "{what}, {evict:?}");
             put(reserved, 20);
             assert_sound(&store);
-            store.lifecycle.close().unwrap();
+            store.close().unwrap();
         }
     }
 }

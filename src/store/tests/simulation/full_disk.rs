@@ -22,11 +22,11 @@ fn a_create_evicts_nothing_if_that_could_make_no_room_for_its_first_block() {
         for n in 0..keys {
             put(&store, n.to_string().as_bytes(), &VALUE).unwrap();
         }
-        store.base.horizon.sync_filesystem_and_save_time().unwrap();
+        store.horizon.sync_filesystem_and_save_time().unwrap();
         disk.fill();
         assert_eq!(store.quotas.sample_disk(0).unwrap().available_bytes, 0);
         stage(&store, default_dir(&store), b"new", b"").unwrap();
-        assert_eq!(store.base.counters.evicted_keys() > 0, evicts, "{keys} keys");
+        assert_eq!(store.counters.evicted_keys() > 0, evicts, "{keys} keys");
     }
     crate::step::set_single_threaded(false);
 }

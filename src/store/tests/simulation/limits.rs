@@ -71,8 +71,8 @@ impl World<'_> {
     /// [`Op::Squeeze`], almost none.
     pub(super) fn adjust_room(&self) {
         let store = self.store();
-        let stored = store.base.index.lock().charged();
-        let space = store.base.disk.data_dir().space().unwrap();
+        let stored = store.index.lock().charged();
+        let space = store.disk.data_dir().space().unwrap();
         let free_for = |floor: u64| {
             if self.is_squeezed {
                 SQUEEZED_BYTES
@@ -86,7 +86,7 @@ impl World<'_> {
                 // The free space that eviction keeps depends on the space above `--min-free`, and the right `--min-free`
                 // depends on that free space, so iterate.
                 for _ in 0..4 {
-                    let floor = free_bytes_kept_by_eviction(&store.base.disk.usable_space().unwrap());
+                    let floor = free_bytes_kept_by_eviction(&store.disk.usable_space().unwrap());
                     store.quotas.set_min_free_bytes(space.available_bytes - free_for(floor));
                 }
             }
@@ -101,7 +101,7 @@ impl World<'_> {
 
     /// The size of the limit that this run reaches first, and what the store uses of it, in keys or in bytes.
     pub(super) fn binding_use(&self) -> (u64, u64) {
-        let stored = self.store().base.index.lock().charged();
+        let stored = self.store().index.lock().charged();
         if self.binding.counts_keys() { (MOST_KEYS, stored.keys) } else { (STORE_QUOTA_BYTES, stored.bytes) }
     }
 
@@ -183,7 +183,7 @@ impl World<'_> {
     fn check_put(&self, outcome: &Outcome<'_>, seen: &Model, path: &Path, length: u64) -> Verdict {
         let retained = self.retained(None);
         let own_retained = self.retained(Some(path.tenant));
-        let index = self.store().base.index.lock();
+        let index = self.store().index.lock();
         let Some(own) = index.tenants.iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant) else {
             return Ok(());
         };
@@ -273,7 +273,6 @@ impl World<'_> {
                 .number;
             let empty = self
                 .store()
-                .base
                 .index
                 .lock()
                 .directories
@@ -284,7 +283,7 @@ impl World<'_> {
             let floor = if self.binding == Binding::Quota {
                 0
             } else {
-                free_bytes_kept_by_eviction(&self.store().base.disk.usable_space().unwrap())
+                free_bytes_kept_by_eviction(&self.store().disk.usable_space().unwrap())
             };
             let are_idle = self.is_under_pressure && limits.evict == TenantEviction::Auto;
             require!(
@@ -303,7 +302,7 @@ impl World<'_> {
         }
         let keys = self.model.tree.keys().filter_map(|path| Some((path, node(self.store(), path).ok()?)));
         let keys = keys.collect::<Vec<_>>();
-        let mut index = self.store().base.index.lock();
+        let mut index = self.store().index.lock();
         let Search::Found(next) = index.victim_of(None, None, &[]) else { return Vec::new() };
         let may_go = keys.into_iter().filter(|(_, id)| *id == next || index.order.is_young(id.slot()));
         may_go.map(|(path, _)| path.clone()).collect()

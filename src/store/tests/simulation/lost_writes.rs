@@ -27,8 +27,8 @@ impl World<'_> {
             else {
                 return Ok(false);
             };
-            let is_recent = !store.base.horizon.was_created_before_last_sync(&file)
-                || !store.base.horizon.is_before_last_sync(attr.mtime);
+            let is_recent = !store.horizon.was_created_before_last_sync(&file)
+                || !store.horizon.is_before_last_sync(attr.mtime);
             if store.records.is_in_legacy_directory(id) || !is_recent || is_marked_synced(&file)? {
                 return Ok(false);
             }
@@ -41,7 +41,7 @@ impl World<'_> {
         let values = self.model.tree.iter().filter(|(_, entry)| **entry != Entry::Dir).map(|(path, _)| path);
         let damaged = values.filter(|path| damage(path).unwrap()).cloned().collect();
         let _injector = Injector::start(None, Some(("syncfs", libc::EIO)));
-        assert_eq!(store.base.horizon.sync_filesystem_and_save_time().unwrap_err().errno(), libc::EIO);
+        assert_eq!(store.horizon.sync_filesystem_and_save_time().unwrap_err().errno(), libc::EIO);
         damaged
     }
 
@@ -63,7 +63,7 @@ impl World<'_> {
                 continue;
             };
             // A plain tenant keeps its files as ext4 does, and a checksum is verified only at a later open.
-            if store.base.horizon.was_created_before_last_sync(&file)
+            if store.horizon.was_created_before_last_sync(&file)
                 || is_marked_synced(&file).unwrap()
                 || store.tree.is_plain(id)
                 || record.checksum.is_some()
@@ -94,7 +94,7 @@ impl World<'_> {
         let store = self.store();
         let place = node(store, path).and_then(|id| store.records.tenant_epoch_and_record_path(id));
         place.is_ok_and(|(tenant_epoch, place)| {
-            store.base.index.lock().has_outdated_legacy_files(tenant_epoch.number, &place.key)
+            store.index.lock().has_outdated_legacy_files(tenant_epoch.number, &place.key)
         })
     }
 
@@ -122,7 +122,7 @@ impl World<'_> {
     /// Lets the store delete the values whose own sync has failed, and removes them from the expected states.
     pub(super) fn drop_damaged(&mut self, after: &mut Model) -> Verdict {
         let store = self.store().clone();
-        let damaged = store.base.disk.health().damaged_values();
+        let damaged = store.disk.health().damaged_values();
         if damaged.is_empty() {
             return Ok(());
         }
@@ -144,7 +144,7 @@ impl World<'_> {
         if then == AfterFailure::Stop {
             self.writers.fill_with(|| None);
             self.open_files.let_go_of_all();
-            assert!(self.store().lifecycle.close().is_err(), "a stop is clean although values are damaged");
+            assert!(self.store().close().is_err(), "a stop is clean although values are damaged");
         }
     }
 
@@ -152,7 +152,7 @@ impl World<'_> {
     /// that the store has deleted.
     pub(super) fn recover_disk(&mut self, suspects: &[Path], after: &mut Model) -> Verdict {
         let store = self.store().clone();
-        let health = store.base.disk.health();
+        let health = store.disk.health();
         if health.is_failed() {
             store.disk_check.check_disk(false);
         }

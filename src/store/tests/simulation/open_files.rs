@@ -121,7 +121,7 @@ impl OpenFiles {
             !readable.contains(&id) || is_room_needed && readable.remove(&id)
         }));
         let mount = Arc::clone(&self.mount);
-        let events = store.base.events.subscribe();
+        let events = store.events.subscribe();
         std::thread::spawn(move || {
             for event in events {
                 if let Event::Emptied { known, .. } = &event {
@@ -239,8 +239,7 @@ impl World<'_> {
     /// The inodes of values that were being edited before the last start. An edit lasts until the file's readers close too.
     fn inherited_edits(&self) -> HashSet<u64> {
         let survivors: HashMap<_, _> = self.store().survivors.all().into_iter().collect();
-        let inherited =
-            self.store().base.writes.all().into_iter().filter(|it| survivors.contains_key(&it.node));
+        let inherited = self.store().writes.all().into_iter().filter(|it| survivors.contains_key(&it.node));
         inherited.map(|it| it.file.metadata().unwrap().ino()).collect()
     }
 
@@ -251,7 +250,7 @@ impl World<'_> {
 
     /// Whether the store tracks deleted records whose descriptors it may have passed to clients.
     pub(super) fn has_loans(&self) -> bool {
-        let loans = &self.store().base.index.lock().loans;
+        let loans = &self.store().index.lock().loans;
         loans.deleted.len() > 0 || !loans.has_nothing_to_poll()
     }
 
@@ -275,7 +274,7 @@ impl World<'_> {
     /// Gets and keeps a record's descriptor as a client does, unless the store refuses. The store will not see its close.
     fn borrow(&mut self, id: NodeId, tenant: &'static str) -> Result<bool> {
         let store = Arc::clone(self.store());
-        let through = crate::os::Handles::on(store.base.disk.data_dir());
+        let through = crate::os::Handles::on(store.disk.data_dir());
         let file = match store.records.save_descriptors_passed_flag().and_then(|()| {
             store.reader.open_value_to_pass_to_client(id, None, &through, false, |_, _| Ok(()))
         }) {

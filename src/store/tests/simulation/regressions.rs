@@ -602,13 +602,13 @@ fn a_failed_sync_loses_an_edit_that_no_stored_horizon_covers() {
     let mut world = World::new(&disk, Setup::of(WITHOUT_SYNCS));
     let key = Path::top("a").join("key");
     world.step(&put(&key, 100).into()).unwrap();
-    world.store().base.horizon.sync_filesystem_and_save_time().unwrap();
+    world.store().horizon.sync_filesystem_and_save_time().unwrap();
     // Wait, so that the edit's mtime is later than the sync. The times of files come from a coarse clock.
     std::thread::sleep(crate::config::limits::CLOCK_STEP);
     let edit = Op::Edit { path: key.clone(), offset: 0, data: Data { tag: 2, length: 9 } };
     world.step(&edit.into()).unwrap();
     let injector = Injector::start(None, Some(("setxattr", libc::EROFS)));
-    world.store().base.horizon.sync_filesystem_and_save_time().unwrap_err();
+    world.store().horizon.sync_filesystem_and_save_time().unwrap_err();
     drop(injector);
     world.step(&Op::FailSync(AfterFailure::Recovery).into()).unwrap();
     assert!(world.model.value(&key).is_none());

@@ -17,7 +17,7 @@ fn written_bytes_at_rest(store: &Arc<Store>) -> u64 {
     loop {
         store.survivors.poll_open_files();
         store.watch.sample_writes();
-        let bytes = store.base.writes.staged_bytes();
+        let bytes = store.writes.staged_bytes();
         if bytes == 0 || Instant::now() > deadline {
             return bytes;
         }
@@ -58,7 +58,7 @@ impl World<'_> {
         let served = self.model.tree.keys().filter(|path| !self.model.is_dir(path)).count();
         require!(keys == served as u64, "the number of keys is wrong at rest: {keys}, not {served}");
         let written_bytes = written_bytes_at_rest(store);
-        let index = store.base.index.lock();
+        let index = store.index.lock();
         let left = [
             ("reserved bytes", index.reserved_bytes),
             ("reserved keys", index.reserved_keys),

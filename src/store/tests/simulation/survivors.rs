@@ -37,7 +37,7 @@ impl Survivor {
     /// Whether a client holds this removed record open, and it is uncounted because removals still have files to delete.
     fn waits_for_trash(&self, store: &Store) -> bool {
         let handle = store.records.handle_of(&*self.file);
-        let index = store.base.index.lock();
+        let index = store.index.lock();
         let is_listed = (0..index.loans.removed.len()).any(|at| index.loans.removed[at].handle == handle);
         self.holder == BORROWER && is_listed && index.has_undeleted()
     }
@@ -53,8 +53,7 @@ impl World<'_> {
         }
         self.excuse_loans_of_unfinished_removals();
         let may_have_checkpoint = self.in_buckets_is_empty() && !self.is_full;
-        let is_calm =
-            !self.has_met_errors && !store.base.run_state.was_last_stop_unclean() && !self.is_moving();
+        let is_calm = !self.has_met_errors && !store.run_state.was_last_stop_unclean() && !self.is_moving();
         self.open_files.expects_checkpoint =
             is_clean && is_calm && may_have_checkpoint && self.pending.is_empty();
         // Skip the staged files of the tenant that must stay within its reserved bytes, which they would exceed.
@@ -118,7 +117,7 @@ impl World<'_> {
         require!(
             !std::mem::take(&mut files.expects_checkpoint)
                 || is_faulted
-                || store.base.run_state.is_from_checkpoint(),
+                || store.run_state.is_from_checkpoint(),
             "open files make a hand-over scan the store: {} of them",
             files.survivors.len()
         );
@@ -144,7 +143,7 @@ impl World<'_> {
             };
             let held: u64 = counted.map(inode).collect::<std::collections::HashMap<_, _>>().values().sum();
             let open = store.records.tenant_epoch(&tenant(name)).map_or(0, |tenant_epoch| {
-                store.base.index.lock().open_bytes.total_bytes_of_tenant(tenant_epoch.number)
+                store.index.lock().open_bytes.total_bytes_of_tenant(tenant_epoch.number)
             });
             require!(
                 open >= held,

@@ -435,7 +435,6 @@ impl<'a> World<'a> {
     /// Returns whether a directory rename still has records to move to their new keys.
     pub(super) fn is_moving(&self) -> bool {
         self.store()
-            .base
             .index
             .lock()
             .tenants
@@ -470,7 +469,7 @@ impl<'a> World<'a> {
         let store = Arc::clone(self.store());
         let dirs = || self.model.tree.keys().filter(|path| self.model.is_dir(path) && !path.key.is_empty());
         let is_recorded = |path: &Path| {
-            node(&store, path).is_ok_and(|id| store.base.index.lock().dir(id).is_ok_and(|dir| dir.recorded))
+            node(&store, path).is_ok_and(|id| store.index.lock().dir(id).is_ok_and(|dir| dir.recorded))
         };
         let keeps = |name| {
             node(&store, &Path::top(name))
@@ -514,7 +513,7 @@ impl<'a> World<'a> {
         self.has_met_errors = is_faulted && first.is_some();
         self.store = Some(first.map_or_else(open, Ok).map_err(|e| format!("the store does not start: {e}"))?);
         self.has_inherited_errors =
-            had_errors && self.is_editing(None) && self.store().base.run_state.is_from_checkpoint();
+            had_errors && self.is_editing(None) && self.store().run_state.is_from_checkpoint();
         self.open_files.connect(self.store());
         Ok(is_faulted)
     }

@@ -69,20 +69,20 @@ pub(in crate::store) fn mark_open_and_build_shared_parts(
         root.spare.release_and_retry_if_disk_full(|| run_state.mark_store_open_on_disk(disk.data_dir()))?;
     }
     let base = Arc::new(Base {
-        horizon: Arc::new(LastSyncTracker::load_from_disk(
+        horizon: LastSyncTracker::load_from_disk(
             &disk,
             run_state.was_last_stop_unclean(),
             root.ended.clone(),
-        )?),
+        )?,
         disk,
         index: Arc::new(CheckedIndexLock::new(Index::new(order, root_attr))),
         writes: Arc::new(OpenWriteTable::new()),
         events: Arc::default(),
         errors: Arc::default(),
-        sizing: Arc::new(SharedHitRatioEstimator::new(settings)),
-        run_state: Arc::new(run_state),
+        sizing: SharedHitRatioEstimator::new(settings),
+        run_state,
         counters: Arc::new(Counters::starting_now()),
-        settings: Arc::new(settings.clone()),
+        settings: settings.clone(),
         root: Arc::new(root),
     });
     Ok((
