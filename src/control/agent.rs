@@ -211,6 +211,7 @@ impl RemovalAgent {
         membership: Option<Membership>,
         acked: Applied,
     ) -> Result<Arc<RemovalAgent>> {
+        call!("read the ledger");
         let highest = ledger.highest().ok();
         let reported_highest = ledger.poll_every().and(highest);
         // The coordinator may have become unreachable since the store was opened. The agent then asks again later.

@@ -83,7 +83,7 @@ impl Removals {
         };
         let removals =
             Removals::open_without_store_background_thread(root, settings, coordinator, progress, prepare)?;
-        removals.store.keeper.start_keeper()?;
+        removals.store.keeper.start_keeper().or_else(|e| removals.close().and(Err(e)))?;
         Ok(removals)
     }
 
@@ -143,11 +143,12 @@ impl Removals {
                 );
             }
         };
-        if let Err(e) = prepare(&store, &catch_up) {
+        let started = prepare(&store, &catch_up)
+            .and_then(|()| RemovalAgent::start(&store, Arc::clone(&ledger), membership, standing.acked));
+        let agent = started.or_else(|e| {
             ledger.leave(store.storage().identity());
-            return store.close().and(Err(e));
-        }
-        let agent = RemovalAgent::start(&store, Arc::clone(&ledger), membership, standing.acked)?;
+            store.close().and(Err(e))
+        })?;
         Ok(Arc::new(Removals {
             store,
             ledger,
@@ -580,6 +581,18 @@ mod tests {
             std::thread::sleep(Duration::from_millis(2));
         }
         condition()
+    }
+
+    #[test]
+    #[cfg(feature = "failpoints")]
+    fn a_start_whose_agent_fails_closes_the_store() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.path().join("store");
+        crate::step::at_calls(Some(Box::new(|call| (call == "read the ledger").then_some(libc::EIO))));
+        let failed = Removals::open(&store, &StoreSettings::default(), &Coordinator::Local, &mut |_, _| {});
+        crate::step::at_calls(None);
+        crate::error::assert_refused(failed.map(drop), "read the ledger");
+        assert!(store.join("checkpoint").exists());
     }
 
     #[test]

@@ -84,7 +84,8 @@ pub(super) fn create_tables(tx: &WriteTransaction, storage: Uuid) -> Result<()> 
     Ok(())
 }
 
-/// Decodes the entries of the tables, so that damage is found at the open and not during a removal.
+/// Decodes the entries of the tables, so that damage is found at the open and not during a removal. A start decodes
+/// `asked` and `coordinator` anyway, and only redb's own check covers `deleted`.
 pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     check_identity(tx, storage)?;
     read_reassigned_store_uuid(tx)?;

@@ -14,6 +14,10 @@ const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `command` with `--trial`. Fails unless the program reports in time that it could serve the mount.
 pub(super) fn run_self_check(command: &mut Command) -> Result<()> {
+    run_within(command, SELF_CHECK_TIMEOUT)
+}
+
+fn run_within(command: &mut Command, timeout: Duration) -> Result<()> {
     let failed = |e| Error::os("it cannot be started", e);
     let mut child = command
         .arg(launch::TRIAL_RUN_OPTION)
@@ -24,9 +28,11 @@ pub(super) fn run_self_check(command: &mut Command) -> Result<()> {
     let stdout = child.stdout.take().expect("stdout is piped");
     let (sender, receiver) = channel();
     spawn("trial", move || drop(sender.send(pipe::read_start_outcome(stdout, |_, _| {}))))?;
-    let Ok(outcome) = receiver.recv_timeout(SELF_CHECK_TIMEOUT) else {
+    let Ok(outcome) = receiver.recv_timeout(timeout) else {
         child.kill().map_err(failed)?;
-        let why = format!("its self-check did not finish within {SELF_CHECK_TIMEOUT:?}");
+        // The child may hang on a disk, so another thread reaps it.
+        spawn("trial", move || drop(child.wait()))?;
+        let why = format!("its self-check did not finish within {timeout:?}");
         return Err(Error::new(Kind::NoAnswer, why));
     };
     let status = child.wait().map_err(failed)?;
@@ -58,5 +64,18 @@ mod tests {
         assert!(says("exit 3").unwrap_err().contains("exit status 3"));
         assert!(says("exit 2").unwrap_err().contains("refused the mount's options"));
         assert_refused(says("echo usage"), "without a result");
+    }
+
+    #[test]
+    fn a_program_that_takes_too_long_leaves_no_zombie() {
+        let children = || std::fs::read_to_string("/proc/thread-self/children").unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", "exec sleep 100"]);
+        assert_refused(run_within(&mut command, Duration::ZERO), "did not finish");
+        let deadline = std::time::Instant::now() + Duration::from_secs(20);
+        while !children().is_empty() {
+            assert!(std::time::Instant::now() < deadline, "{} is not reaped", children());
+            std::thread::yield_now();
+        }
     }
 }

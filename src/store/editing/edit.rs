@@ -108,7 +108,7 @@ impl ValueEditor {
                 {
                     let mut index = self.base.index.lock();
                     index.add_writers(id, 1)?;
-                    index.opened(id, opener, None);
+                    index.opened(id, opener);
                 }
                 let file = Arc::new(file);
                 self.meter.start_sampling_edited_value(id, &file);

@@ -60,7 +60,7 @@ impl Evictor {
         let keys_per_byte =
             |keys: u64, of: &TenantEntry| (u128::from(keys) << 64).checked_div(claim(of).into());
         let Some(own) = keys_per_byte(tenant.charged_keys() + 1, tenant) else { return Vec::new() };
-        let above = index.tenants.iter().filter(|it| it.charged_keys() > self.share_of(most, claim(it)));
+        let above = index.tenants().iter().filter(|it| it.charged_keys() > self.share_of(most, claim(it)));
         let mut further: Vec<_> = above
             .filter_map(|it| Some((keys_per_byte(it.charged_keys(), it)?, it.home.number)))
             .filter(|(theirs, _)| *theirs >= own)
@@ -71,7 +71,7 @@ impl Evictor {
 
     /// The keys that other tenants' reserves stand for, or that those tenants will never give back.
     fn keys_kept_for_others(&self, index: &Index, tenant: &TenantEntry, most: u64) -> u64 {
-        let others = index.tenants.iter().filter(|it| it.live && it.home.number != tenant.home.number);
+        let others = index.tenants().iter().filter(|it| it.live && it.home.number != tenant.home.number);
         let kept = |it: &TenantEntry| {
             let held = if it.never_evicts() { it.charged_keys() } else { 0 };
             held.max(self.share_of(most, it.guaranteed_bytes()))
@@ -130,7 +130,7 @@ impl Evictor {
 
     /// Whether a tenant may get another directory. Empty ones that exist only in memory are bounded by reclaiming.
     fn has_room_for_directory(&self, index: &Index, tenant: &TenantEntry) -> bool {
-        let Some(tally) = index.directories.get(&tenant.home.number) else { return true };
+        let Some(tally) = index.directories().get(&tenant.home.number) else { return true };
         let in_memory = tally.empty_directory_count(DirectoryStorageCost::Memory) as u64;
         let exempt = DIRECTORIES_PER_VALUE * (index.nonempty_key_count(tenant) + in_memory);
         tally.count.saturating_sub(exempt) < self.allowed_directories(index, tenant)

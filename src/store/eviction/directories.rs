@@ -228,8 +228,8 @@ impl Evictor {
 /// The tenants whose directories may be reclaimed.
 fn tenants_with_reclaimable_dirs(index: &Index) -> impl Iterator<Item = (&TenantEntry, &DirectoryTally)> {
     let all = index
-        .directories
+        .directories()
         .iter()
-        .filter_map(|(number, tally)| Some((index.tenants.get(*number as usize)?, tally)));
+        .filter_map(|(number, tally)| Some((index.tenants().get(*number as usize)?, tally)));
     all.filter(|(tenant, _)| !tenant.never_evicts() && !index.is_tenant_closed_by_removal(tenant.home.number))
 }

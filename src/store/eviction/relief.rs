@@ -140,7 +140,7 @@ impl Evictor {
             let written = self.meter.uncounted_bytes_being_written();
             let index = self.base.index.lock();
             (
-                index.usage.bytes + index.unlinked_bytes + written,
+                index.usage().bytes + index.unlinked_bytes() + written,
                 written,
                 index.usage_being_evicted(None).bytes,
             )

@@ -109,7 +109,7 @@ impl Evictor {
         let node = index.linked(id)?;
         let parent = index.id_of(node.parent);
         let name = node.name.clone();
-        let bytes = node.blocks * 512;
+        let bytes = node.bytes();
         let report = self.base.events.build_eviction_event(&index, id, reason);
         index.traffic.count_eviction(locked.tenant_epoch.number, id.slot(), bytes, modified);
         index.credit_victim_space_to_put(id);

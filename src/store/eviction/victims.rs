@@ -89,20 +89,14 @@ impl<'a> ClaimedVictim<'a> {
         is_from_reserve: bool,
         place: PutQueuePosition,
     ) -> Self {
-        index.departures.victims.insert(id, place);
-        ClaimedVictim { evicting, id, bytes: index.counted_bytes(id), is_from_reserve }
+        index.begin_eviction(id, place);
+        ClaimedVictim { evicting, id, bytes: index.charge_of(id), is_from_reserve }
     }
 }
 
 impl Drop for ClaimedVictim<'_> {
     fn drop(&mut self) {
-        let mut index = self.evicting.base.index.lock();
-        index.departures.victims.remove(&self.id);
-        if index.linked(self.id).is_ok() {
-            // The key was not evicted after all, so wake the waiting puts, which may evict it.
-            index.waiting.wake(None);
-        }
-        drop(index);
+        self.evicting.base.index.lock().end_eviction(self.id);
         self.evicting.departed.notify_all();
     }
 }
@@ -326,7 +320,7 @@ impl Evictor {
         };
         let index = self.base.index.lock();
         let leaving = index.keys_being_evicted(None).filter(|id| is_surplus(&index, *id));
-        let mut freed_bytes: u64 = leaving.map(|id| index.counted_bytes(id)).sum();
+        let mut freed_bytes: u64 = leaving.map(|id| index.charge_of(id)).sum();
         drop(index);
         while freed_bytes < bytes && chosen.len() < MAX_VICTIMS_CHOSEN_AT_ONCE {
             let mut index = self.base.index.lock();
@@ -340,7 +334,7 @@ impl Evictor {
                     chosen.push(id);
                     if is_surplus(&index, id) {
                         victims.push(id);
-                        freed_bytes += index.counted_bytes(id);
+                        freed_bytes += index.charge_of(id);
                     }
                 }
                 Search::Again if require_blocking_allowed("a long search").is_err() => break,
@@ -408,7 +402,7 @@ impl Evictor {
         writer: u32,
         except: VictimSearchExclusions<'_>,
     ) -> Search {
-        let own = index.tenants.get(writer as usize).filter(|_| level.limit.counts_keys());
+        let own = index.tenants().get(writer as usize).filter(|_| level.limit.counts_keys());
         let crowded = own.map(|own| {
             self.tenants_further_above_share(index, own, level.size, TenantEntry::guaranteed_bytes)
         });
@@ -437,7 +431,7 @@ impl Evictor {
         let is_ahead = by == EvictionRequester::Keeper && staying <= level.size;
         let protect = match by {
             EvictionRequester::Writer { replaces, .. } => replaces,
-            _ => index.newest.filter(|_| is_ahead),
+            _ => index.newest().filter(|_| is_ahead),
         };
         let except = VictimSearchExclusions { protect, ..except };
         if let CapacityLimit::OwnerQuota(tenant) = level.limit {
@@ -450,7 +444,7 @@ impl Evictor {
         }
         if let Some(tenant) = level.limit.tenant() {
             let is_last =
-                index.tenants.get(tenant as usize).is_some_and(|t| t.usage.keys <= 1 + leaving.keys);
+                index.tenants().get(tenant as usize).is_some_and(|t| t.usage.keys <= 1 + leaving.keys);
             return match index.find_victim_excluding(Some(tenant), except) {
                 Search::Found(id) if is_ahead && (is_last || index.is_protected_by_reserve(id.slot())) => {
                     Search::Nothing
@@ -461,7 +455,7 @@ impl Evictor {
         while let Some(&payer) = payers.last() {
             let paid = level.limit.amount_in(index.usage_being_evicted(Some(payer)));
             if index
-                .tenants
+                .tenants()
                 .get(payer as usize)
                 .is_some_and(|tenant| self.tenant_usage_above_share_of_limit(index, tenant, level) > paid)
             {
@@ -491,7 +485,7 @@ impl Evictor {
             return Vec::new();
         }
         let mut over: Vec<_> = index
-            .tenants
+            .tenants()
             .iter()
             .filter(|tenant| self.tenant_usage_above_share_of_limit(index, tenant, level) > 0)
             .collect();
@@ -524,7 +518,7 @@ impl Evictor {
     }
 
     fn has_too_many_empty_keys(&self, index: &Index, number: u32, level: EvictionGoal) -> bool {
-        let tenant = &index.tenants[number as usize];
+        let tenant = &index.tenants()[number as usize];
         level.limit.counts_keys()
             && tenant
                 .quota_bytes

@@ -33,7 +33,7 @@ impl HitCounter {
     pub(crate) fn save_counts(&self) -> CarriedCounts {
         self.count_all_pending_misses();
         let index = self.base.index.lock();
-        let live = index.tenants.iter().filter(|tenant| tenant.live);
+        let live = index.tenants().iter().filter(|tenant| tenant.live);
         let live: Vec<_> =
             live.map(|it| (it.home.clone(), index.traffic.traffic_of_tenant(it.home.number))).collect();
         drop(index);
@@ -56,7 +56,7 @@ impl HitCounter {
         counters.since_ms.store(saved.since_ms, Ordering::Relaxed);
         write(&counters, &saved.store);
         let homes: Vec<_> =
-            self.base.index.lock().tenants.iter().filter(|it| it.live).map(|it| it.home.clone()).collect();
+            self.base.index.lock().tenants().iter().filter(|it| it.live).map(|it| it.home.clone()).collect();
         for home in &homes {
             if let Some((counts, traffic)) = saved.tenants.get(home.tenant.as_str()) {
                 write(&home.counters, counts);

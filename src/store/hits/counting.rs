@@ -21,9 +21,6 @@ use crate::store::index::NodeId;
 use crate::store::index::check::IndexLockGuard;
 use crate::sync::Mutex;
 
-/// How many missed names the index remembers. An inference engine puts a prompt's keys soon after it has missed them.
-const MAX_REMEMBERED_MISSED_NAMES: usize = 1 << 16;
-
 /// State for counting hits and misses whose outcome is not known yet. An open for reading and writing is a hit only if
 /// the value is unchanged at the close. A failed look-up is a miss only if no create of the same name follows; names
 /// are compared by their hash.
@@ -117,7 +114,7 @@ impl HitCounter {
     pub(crate) fn note_miss_and_decide_negative_cache(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
         let tenant = {
             let index = self.base.index.lock();
-            let is_counted = index.missed.contains(&index.hash_parent_and_name(dir.slot(), name));
+            let is_counted = index.was_missed(dir, name);
             let Some(tenant) = index.tenant_of(dir).ok().filter(|_| !is_counted) else { return true };
             let tenant_epoch = Arc::clone(&tenant.home);
             self.sample_miss(index, &tenant_epoch.tenant, dir, name);
@@ -136,11 +133,7 @@ impl HitCounter {
     pub(crate) fn count_batched_miss(&self, dir: NodeId, name: &[u8]) {
         let mut index = self.base.index.lock();
         let Ok(tenant_epoch) = index.tenant_of(dir).map(|tenant| Arc::clone(&tenant.home)) else { return };
-        let hash = index.hash_parent_and_name(dir.slot(), name);
-        if index.missed.put(hash, ()).is_none() {
-            if index.missed.len() > MAX_REMEMBERED_MISSED_NAMES {
-                index.missed.pop_lru();
-            }
+        if index.note_miss(dir, name) {
             self.increment(&tenant_epoch.counters, |c| &c.misses);
             self.sample_miss(index, &tenant_epoch.tenant, dir, name);
         }
@@ -196,7 +189,7 @@ impl HitCounter {
         let mut index = self.base.index.lock();
         let is_value = index.linked(id).is_ok_and(|n| n.dir.is_none());
         if is_value {
-            index.opened(id, opener, None);
+            index.opened(id, opener);
         }
         is_value
     }

@@ -71,7 +71,7 @@ impl HitCounter {
             digest: digest.low(),
             tenant: node.tenant,
             // At least 1, since the estimator takes a tenant with 0 bytes to have no keys.
-            bytes: (node.blocks * 512).max(1),
+            bytes: (node.bytes()).max(1),
             limits: SimulatedByteLimits { store_bytes, tenant_bytes: tenant.quota_bytes },
             is_evictable: self.base.settings.evicts && !tenant.never_evicts(),
         })
@@ -88,7 +88,7 @@ impl HitCounter {
             report.whole.hit_ratio = None;
             report.whole.estimates.clear();
         }
-        for tenant in index.tenants.iter().filter(|t| t.live && audience.includes(&t.home.tenant)) {
+        for tenant in index.tenants().iter().filter(|t| t.live && audience.includes(&t.home.tenant)) {
             let quota = tenant.quota_bytes.map_or(store_quota, |own| own.min(store_quota));
             let estimates = estimator.estimates(Some(tenant.home.number), quota);
             if audience.own_tenant().is_some() {

@@ -469,7 +469,7 @@ fn add_no_space_advice(e: Error) -> Error {
 /// Adds the parent directories of `key` to the index. Returns `false` if a value has the path of one of them.
 fn add_parent_directories_to_index(index: &mut Index, number: u32, key: &Key) -> Result<bool> {
     let Some(path) = key.path() else { return Ok(true) };
-    let mut at = index.tenants[number as usize].node;
+    let mut at = index.tenants()[number as usize].node;
     let mut parts = path.peekable();
     while let Some(part) = parts.next()
         && parts.peek().is_some()

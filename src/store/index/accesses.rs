@@ -24,7 +24,7 @@ impl Index {
     /// Links a pending node under its parent, which must be a linked directory. Returns the replaced node, now unlinked.
     pub fn link(&mut self, id: NodeId, blocks: u64, now: Timespec) -> Result<Option<NodeId>> {
         let replaced = self.link_without_eviction_order(id, blocks, now)?;
-        self.published(id, None, None);
+        self.published(id, None);
         Ok(replaced)
     }
 
@@ -75,7 +75,7 @@ impl Index {
     }
 
     /// Tells the eviction order that a value was opened or touched.
-    pub fn opened(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
+    pub fn opened(&mut self, id: NodeId, opener: Option<Opener>) {
         let by = self.key_use_by_opener(id, opener);
         let tenant = self.tenant_number_and_key_count(id);
         let (order, is_linked) = self.eviction_order_and_link_check(tenant.number);
@@ -83,7 +83,7 @@ impl Index {
     }
 
     /// Tells the eviction order that a value has got its name, by a link or a rename.
-    pub fn published(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
+    pub fn published(&mut self, id: NodeId, opener: Option<Opener>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
             let by = self.key_use_by_opener(id, opener);
             let key = self.key_hash(id.slot());
@@ -95,12 +95,7 @@ impl Index {
     }
 
     /// Tells the eviction order that a value was just closed, and may be renamed next.
-    pub(in crate::store) fn record_close_in_eviction_order(
-        &mut self,
-        id: NodeId,
-        opener: Option<Opener>,
-        size_bytes: Option<u64>,
-    ) {
+    pub(super) fn record_close_in_eviction_order(&mut self, id: NodeId, opener: Option<Opener>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
             let by = self.key_use_by_opener(id, opener);
             let key = self.key_hash(id.slot());
@@ -111,7 +106,6 @@ impl Index {
                 self.order.evict_last_until_renamed(id.slot(), tenant.number);
             }
             self.newest = Some(id);
-            self.remeasure_later_if_overallocated(id, size_bytes.unwrap_or(u64::MAX));
             // Just-closed keys are evicted last. End that for up to two of them at each close, so that they do not pile up
             // while nothing is evicted.
             let nodes = &self.nodes;
@@ -130,7 +124,7 @@ impl Index {
         };
         // The protection comes out of the tenant's own share. Beside other tenants' values, large files count as the keys
         // whose bytes they take.
-        let young_bytes = self.order.young_of(tenant).next().map_or(0, |slot| self.at(slot).blocks * 512);
+        let young_bytes = self.order.young_of(tenant).next().map_or(0, |slot| self.at(slot).bytes());
         let all_bytes = self.charged().bytes;
         let keys = self.tenants.get(number as usize).map_or(0, |t| {
             let shared_bytes = Some(t.charged_bytes()).filter(|own| *own < all_bytes);

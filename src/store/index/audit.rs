@@ -54,7 +54,7 @@ impl RecomputedTotals {
         if node.state != NodeState::Linked {
             return;
         }
-        let bytes = node.blocks * 512;
+        let bytes = node.bytes();
         let is_below_tenant = node.parent != ROOT_SLOT;
         let tenant = self.tenants.entry(node.tenant).or_default();
         count(&mut tenant.usage.bytes, bytes);
@@ -203,5 +203,12 @@ impl IndexMut<usize> for NodeTable {
             audit.sums.subtract(node);
         }
         node
+    }
+}
+
+impl super::Index {
+    /// One step of [`NodeTable::recompute_totals_step`].
+    pub(in crate::store) fn audit_step(&mut self, most: usize) -> (Range<Slot>, Option<RecomputedTotals>) {
+        self.nodes.recompute_totals_step(most)
     }
 }

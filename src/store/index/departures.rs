@@ -12,12 +12,25 @@ use super::{Index, NodeId};
 #[derive(Default)]
 pub(in crate::store) struct VictimsBeingDeleted {
     /// Each victim, with the position in the queue of waiting puts of the put that evicts it.
-    pub(in crate::store) victims: HashMap<NodeId, PutQueuePosition>,
+    pub(super) victims: HashMap<NodeId, PutQueuePosition>,
 }
 
 tables!(VictimsBeingDeleted { victims });
 
 impl Index {
+    /// Notes that the put at `place` has chosen a victim.
+    pub(in crate::store) fn begin_eviction(&mut self, id: NodeId, place: PutQueuePosition) {
+        self.departures.victims.insert(id, place);
+    }
+
+    pub(in crate::store) fn end_eviction(&mut self, id: NodeId) {
+        self.departures.victims.remove(&id);
+        if self.linked(id).is_ok() {
+            // The key was not evicted after all, so wake the waiting puts, which may evict it.
+            self.waiting.wake(None);
+        }
+    }
+
     pub(in crate::store) fn is_being_evicted(&self, id: NodeId) -> bool {
         self.departures.victims.contains_key(&id)
     }
@@ -33,7 +46,7 @@ impl Index {
     pub(in crate::store) fn usage_being_evicted(&self, tenant: Option<u32>) -> Usage {
         let mut sum = Usage::default();
         for id in self.keys_being_evicted(tenant) {
-            sum.add(Usage { bytes: self.at(id.slot()).blocks * 512, keys: 1 });
+            sum.add(Usage { bytes: self.charge_of(id), keys: 1 });
         }
         sum
     }
@@ -44,7 +57,7 @@ impl Index {
         let Some(&place) = self.departures.victims.get(&id) else { return };
         let Ok(node) = self.linked(id) else { return };
         let tenant = node.tenant;
-        let freed = Usage { bytes: node.blocks * 512, keys: 1 };
+        let freed = Usage { bytes: self.charge_of(id), keys: 1 };
         self.waiting.credit_freed_space(place, tenant, freed);
     }
 }

@@ -81,7 +81,7 @@ impl Index {
         let node = &self.nodes[slot as usize];
         let (Some(dir), true) = (&node.dir, self.is_directory_below_tenant(slot)) else { return };
         let Some(tally) = self.directories.get_mut(&node.tenant) else { return };
-        tally.bytes = tally.bytes - old_bytes + node.blocks * 512;
+        tally.bytes = tally.bytes - old_bytes + node.bytes();
         tally.remove_empty(slot);
         if dir.children.is_empty() {
             let cost = match (dir.recorded, node.blocks) {
@@ -96,7 +96,7 @@ impl Index {
     /// Updates the count of empty directories after a directory got its first entry or lost its last. A new directory is
     /// protected from automatic deletion for longer than others; this also shortens that time to the usual grace period.
     pub(super) fn update_empty_directory_tally(&mut self, slot: Slot) {
-        self.tally_changed_directory(slot, self.at(slot).blocks * 512);
+        self.tally_changed_directory(slot, self.at(slot).bytes());
         if let Some(dir) = &mut self.nodes[slot as usize].dir {
             dir.kept_until =
                 dir.kept_until.map(|until| until.min(Instant::now() + limits::EMPTY_DIRECTORY_GRACE_PERIOD));

@@ -30,6 +30,28 @@ impl Index {
         self.grants.get(&id).is_some_and(|grant| size_bytes <= grant.bytes)
     }
 
+    pub(in crate::store) fn granted_bytes(&self, id: NodeId) -> u64 {
+        self.grants.get(&id).map_or(0, |grant| grant.bytes)
+    }
+
+    /// Sets or ends a file's grant, and returns the one that it had.
+    pub(in crate::store) fn replace_space_grant(
+        &mut self,
+        id: NodeId,
+        grant: Option<FileSpaceGrant>,
+    ) -> Option<FileSpaceGrant> {
+        match grant {
+            Some(grant) => self.grants.insert(id, grant),
+            None => self.grants.remove(&id),
+        }
+    }
+
+    pub(in crate::store) fn lower_space_grant(&mut self, id: NodeId, most_bytes: u64) {
+        if let Some(grant) = self.grants.get_mut(&id) {
+            grant.bytes = grant.bytes.min(most_bytes);
+        }
+    }
+
     /// Releases the space that was promised to a node's open file, unless the node still has a writer.
     pub(in crate::store) fn release_space_grant_unless_written(&mut self, id: NodeId) {
         if !self.grants.is_empty() && !self.get(id).is_ok_and(|node| node.writers > 0) {
@@ -90,7 +112,7 @@ impl Index {
 
     /// Returns the bytes that usage counts for a node, or 0 if it is not linked.
     pub(in crate::store) fn counted_bytes(&self, id: NodeId) -> u64 {
-        self.linked(id).map_or(0, |node| node.blocks * 512)
+        self.linked(id).map_or(0, |node| node.bytes())
     }
 
     fn is_staged(&self, id: NodeId) -> bool {

@@ -1,6 +1,8 @@
 //! The in-memory index: the tree of tenants, directories and keys, with their references and usage. It does
 //! no I/O, and the store guards it with one briefly held lock.
 //!
+//! Only this folder changes the totals and the tenants. The fields that others see are tables that keep their own rules.
+//!
 //! A node is *linked* when its parent lists it, *pending* while its value is being written, and an *orphan*
 //! when it is unlinked but still referenced. The mount takes a reference for each node ID that it hands out.
 
@@ -8,6 +10,7 @@ mod accesses;
 mod audit;
 mod batches;
 pub(super) mod bulk;
+mod charge;
 pub(super) mod check;
 pub mod children;
 mod departures;
@@ -23,12 +26,14 @@ pub mod node;
 pub mod open_nodes;
 mod overwritten;
 pub mod pathless_keys;
+pub(super) mod publication;
 pub(super) mod recounts;
 pub(super) mod retentions;
 mod shadows;
 pub(super) mod subtree;
 pub mod tenant_entry;
 mod tenant_numbers;
+mod totals;
 mod vacancies;
 pub mod victims;
 pub(super) mod waiting;
@@ -57,38 +62,38 @@ use shadows::AttachedLegacyDirUsage;
 /// The in-memory tree of tenants, directories and keys. INVARIANT: `usage` is the sum of the tenants' usage and the trash.
 /// A tenant's usage is the sum of its linked nodes and of what a removal has yet to delete. [`Index::check`] verifies both.
 pub struct Index {
-    pub(super) nodes: NodeTable,
+    nodes: NodeTable,
     free: ChunkedVec<Slot>,
     names: SplitTable<Slot>,
     hasher: DefaultHashBuilder,
     /// Tenants by number. A removed tenant's entry has `live` set to false, and is reused once nothing refers to it.
-    pub tenants: Vec<TenantEntry>,
+    tenants: Vec<TenantEntry>,
     tenant_numbers: tenant_numbers::TenantNumberAllocator,
     /// The usage of the whole store.
-    pub usage: Usage,
+    usage: Usage,
     /// The part of `usage` that removals have hidden and not yet deleted.
-    pub hidden: Usage,
+    hidden: Usage,
     /// The bytes of `hidden` that logical removals moved to the trash without deleting them. No tenant is charged for them.
-    pub trash_bytes: u64,
+    trash_bytes: u64,
     /// Whether the trash has files from before the daemon's start, whose size is not included in `trash_bytes`.
-    pub has_uncounted_trash: bool,
+    has_uncounted_trash: bool,
     /// Bytes reserved for values that are being published, and that `usage` does not count yet.
-    pub reserved_bytes: u64,
+    reserved_bytes: u64,
     /// The number of keys reserved for values that are being published, and that `usage` does not count yet.
-    pub reserved_keys: u64,
+    reserved_keys: u64,
     /// Space promised to open files of tenants that never evict.
-    pub(super) grants: HashMap<NodeId, grants::FileSpaceGrant>,
+    grants: HashMap<NodeId, grants::FileSpaceGrant>,
     /// The bytes of pinned values, which are exempt from eviction.
-    pub pinned_bytes: u64,
+    pinned_bytes: u64,
     /// The bytes that are pinned or within a tenant's guaranteed share: the sum of [`TenantEntry::protected_bytes`].
-    pub(in crate::store) protected_bytes: u64,
+    protected_bytes: u64,
     /// Eviction order of every linked value and symlink.
     pub order: Order,
     /// The evictions that are under way.
-    pub(super) departures: departures::VictimsBeingDeleted,
+    departures: departures::VictimsBeingDeleted,
     pub(super) waiting: waiting::WaitingPutQueue,
     /// Directory counts by tenant number, for the tenants that have directories.
-    pub(super) directories: HashMap<u32, DirectoryTally>,
+    directories: HashMap<u32, DirectoryTally>,
     /// The keys that have a time to live.
     pub(super) deadlines: Deadlines,
     /// The keys that are protected from eviction until a deadline, and their deadlines.
@@ -99,26 +104,26 @@ pub struct Index {
     /// The part of the usage that lies in the attached directory, a legacy cache that the store serves in place.
     pub(super) attached: AttachedLegacyDirUsage,
     /// The nodes whose files are open, linked or not.
-    pub(super) open: HashMap<NodeId, OpenNodeAccounting>,
+    open: HashMap<NodeId, OpenNodeAccounting>,
     /// Maps overwritten nodes that are still referenced to their replacements.
-    pub(in crate::store) overwritten: OverwrittenNodeRedirects,
+    overwritten: OverwrittenNodeRedirects,
     /// Bytes allocated to files that are unlinked but still open.
-    pub(super) unlinked_bytes: u64,
+    unlinked_bytes: u64,
     /// By tenant, the bytes of files that are unlinked but still open, and of files that are being written.
     pub(super) open_bytes: open_nodes::OpenFileBytesByTenant,
     /// Deleted records that clients may still have open through descriptors that the daemon passed to them.
     pub(super) loans: loans::DeletedRecordsClientsMayHold,
     /// The hashes of the names that the client library's batched look-ups have missed lately. Like the kernel's negative
     /// entries, they keep a repeated miss from being counted again.
-    pub(super) missed: LruCache<u64, ()>,
+    missed: LruCache<u64, ()>,
     vacancies: vacancies::DeletedEntryCookies,
     /// By tenant number, how many linked keys take space.
     keys_with_bytes: HashMap<u32, u64>,
     /// The empty values that are open, and so must not be evicted or expire. The number is how many of the mount's inodes
     /// have the value open.
-    pub(super) protected_empty_values: HashMap<NodeId, u32>,
+    protected_empty_values: HashMap<NodeId, u32>,
     /// The value that was published last.
-    pub(super) newest: Option<NodeId>,
+    newest: Option<NodeId>,
     /// Each tenant's bytes read and written, and which values have not been read yet.
     pub(super) traffic: TrafficByTenant,
 }
@@ -490,36 +495,6 @@ impl Index {
         let left = node.writers;
         self.free_slot_if_unreferenced(id.slot());
         Ok(left)
-    }
-
-    /// Sets a linked node's size in 512-byte blocks, and updates the usage totals.
-    pub fn set_blocks(&mut self, id: NodeId, blocks: u64) -> Result<()> {
-        let node = self.linked(id)?;
-        let old = node.blocks * 512;
-        let new = blocks * 512;
-        let tenant = node.tenant;
-        let pinned = node.pinned;
-        if node.dir.is_none() && (old == 0) != (new == 0) {
-            let count = self.keys_with_bytes.entry(tenant).or_default();
-            *count = *count + u64::from(new > 0) - u64::from(old > 0);
-        }
-        if self.is_served_from_legacy_dir(id) {
-            self.attached.served.bytes = self.attached.served.bytes - old + new;
-        }
-        self.nodes[id.slot() as usize].blocks = blocks;
-        self.tally_changed_directory(id.slot(), old);
-        self.usage.bytes = self.usage.bytes - old + new;
-        if pinned {
-            self.pinned_bytes = self.pinned_bytes - old + new;
-            self.retentions.resize(id.slot(), tenant, old, new);
-        }
-        self.change_tenant(tenant, |t| {
-            t.usage.bytes = t.usage.bytes - old + new;
-            if pinned {
-                t.pinned_bytes = t.pinned_bytes - old + new;
-            }
-        });
-        Ok(())
     }
 
     /// Schedules measuring a linked value's disk usage again if it has more blocks than `size_bytes` needs, because the

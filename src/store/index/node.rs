@@ -198,7 +198,7 @@ pub struct Node {
     /// A hash of the file's inode number, length and change time when the file was last validated as this node's record.
     pub(in crate::store) stamp: FileChangeHash,
     /// The 512-byte blocks that usage counts for the node.
-    pub blocks: u64,
+    pub(super) blocks: u64,
     pub(in crate::store) cookie: u64,
     /// The node's name in `parent`.
     pub name: Box<[u8]>,
@@ -211,6 +211,11 @@ pub struct Node {
 pub(in crate::store) const INHERITED_NODE_REFCOUNT: u32 = u32::MAX / 2;
 
 impl Node {
+    /// The bytes that usage counts for the node itself.
+    pub(in crate::store) fn bytes(&self) -> u64 {
+        self.blocks * 512
+    }
+
     /// A pending node without references, in the first generation of its slot.
     pub(super) fn new(
         parent: NodeId,

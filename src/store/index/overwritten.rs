@@ -61,3 +61,10 @@ mod tests {
         assert!(overwritten.now.is_empty() && overwritten.before.is_empty());
     }
 }
+
+impl super::Index {
+    /// The node that has overwritten `id`, if `id` is still referenced.
+    pub(in crate::store) fn replacement_of(&self, id: NodeId) -> Option<NodeId> {
+        self.overwritten.replacement_of(id)
+    }
+}

@@ -62,17 +62,17 @@ impl Index {
         self.linked(id).is_ok_and(|n| n.content.source == Source::Attached)
     }
 
-    /// The bytes that evicting a key frees: those of its value, and those of its outdated legacy files.
-    pub(super) fn bytes_with_outdated_legacy_files(&self, slot: Slot) -> u64 {
+    /// The bytes of a key's outdated legacy files.
+    pub(super) fn shadow_bytes_of(&self, slot: Slot) -> u64 {
         let node = self.at(slot);
         let shadows = self.attached.shadows.get(&node.tenant).filter(|shadows| shadows.bytes > 0);
         let shadow_bytes = shadows.and_then(|shadows| shadows.by_key.get(&self.key_of(slot).ok()?));
-        node.blocks * 512 + shadow_bytes.copied().unwrap_or(0)
+        shadow_bytes.copied().unwrap_or(0)
     }
 
     /// Marks a newly linked value as served from the attached directory.
     pub(in crate::store) fn mark_served_from_legacy_dir(&mut self, id: NodeId) -> Result<()> {
-        let bytes = self.linked(id)?.blocks * 512;
+        let bytes = self.linked(id)?.bytes();
         if !self.is_served_from_legacy_dir(id) {
             self.get_mut(id)?.content.source = Source::Attached;
             self.attached.served.add(Usage { bytes, keys: 1 });
@@ -82,7 +82,7 @@ impl Index {
 
     /// Marks a linked value as no longer served from the attached directory. Returns whether it was.
     pub(in crate::store) fn unmark_served_from_legacy_dir(&mut self, id: NodeId) -> Result<bool> {
-        let bytes = self.linked(id)?.blocks * 512;
+        let bytes = self.linked(id)?.bytes();
         let was = self.is_served_from_legacy_dir(id);
         if was {
             self.get_mut(id)?.content.source = Source::Record;
@@ -99,7 +99,7 @@ impl Index {
         }
         let node = self.linked(id)?;
         let number = node.tenant;
-        let bytes = node.blocks * 512;
+        let bytes = node.bytes();
         let key = self.key_of(id.slot())?;
         self.add_outdated_legacy_files(number, key, bytes);
         Ok(true)

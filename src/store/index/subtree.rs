@@ -11,8 +11,6 @@ use crate::format::renamed_directory::DirectoryRename;
 use crate::key::{Key, RecordKind};
 use crate::os::Timespec;
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::epoch::relocation::ObsoleteRecordAtRenameTarget;
-use crate::store::record_file::RecordPath;
 
 /// A snapshot of an empty directory, from which it can be linked again.
 pub(in crate::store) struct EmptyDirectorySnapshot {
@@ -117,18 +115,6 @@ impl Index {
         Ok((dir.children.is_empty() && dir.arrivals == 0).then_some(found))
     }
 
-    /// Sets a node's size to the `blocks` of its record, plus those of any obsolete copy left by a directory rename.
-    pub(in crate::store) fn set_record_blocks(&mut self, id: NodeId, mut blocks: u64) -> Result<()> {
-        let node = self.linked(id)?;
-        let tenant_epoch = &self.tenants[node.tenant as usize].home;
-        if tenant_epoch.relocation.has_obsolete_records() {
-            let digest = RecordPath::new(tenant_epoch, self.key_of(id.slot())?, node.kind).digest;
-            blocks +=
-                tenant_epoch.relocation.obsolete_record_at_target(digest).map_or(0, |surplus| surplus.blocks);
-        }
-        if node.blocks == blocks { Ok(()) } else { self.set_blocks(id, blocks) }
-    }
-
     /// Links an empty directory again after its deletion failed and left its record on disk.
     pub(in crate::store) fn relink_empty_dir(
         &mut self,
@@ -144,26 +130,5 @@ impl Index {
                 was.name.escape_ascii()
             );
         }
-    }
-
-    /// Charges a node for an obsolete record that a directory rename left under `key`: adds `blocks` to the node's size,
-    /// and notes the record in place of any noted earlier. Returns `false`, and does nothing, if the node is not linked.
-    pub(in crate::store) fn charge_for_obsolete_record(
-        &mut self,
-        id: NodeId,
-        place: &RecordPath,
-        key: &Key,
-        blocks: u64,
-    ) -> Result<bool> {
-        let Ok(node) = self.linked(id) else { return Ok(false) };
-        let relocation = &self.tenants[node.tenant as usize].home.relocation;
-        let own = node
-            .blocks
-            .saturating_sub(relocation.obsolete_record_at_target(place.digest).map_or(0, |old| old.blocks));
-        relocation.set_obsolete_record_at_target(
-            place.digest,
-            Some(ObsoleteRecordAtRenameTarget { key: key.clone(), blocks }),
-        );
-        self.set_record_blocks(id, own).map(|()| true)
     }
 }

@@ -117,7 +117,7 @@ impl Index {
     /// Sets a node's pin, and updates the pinned bytes of its tenant and the store.
     pub(super) fn set_pin_and_update_totals(&mut self, id: NodeId, pinned: bool) -> Result<()> {
         let node = self.linked(id)?;
-        let count = |on: bool| if on { node.blocks * 512 } else { 0 };
+        let count = |on: bool| if on { node.bytes() } else { 0 };
         let old = count(node.pinned);
         let new = count(pinned);
         let tenant = node.tenant;
@@ -202,8 +202,7 @@ impl Index {
             .filter(|id| !self.is_being_evicted(**id))
             .chain(self.departures.victims.keys());
         for slot in chosen.filter(|id| self.linked(**id).is_ok()).map(|id| id.slot()) {
-            *chosen_bytes.entry(self.at(slot).tenant).or_default() +=
-                self.bytes_with_outdated_legacy_files(slot);
+            *chosen_bytes.entry(self.at(slot).tenant).or_default() += self.charge_of(self.id_of(slot));
         }
         let is_protected = |index: &Index, slot| {
             let gone_bytes = chosen_bytes.get(&index.at(slot).tenant).copied().unwrap_or(0);
@@ -284,10 +283,7 @@ impl Index {
     /// Returns whether evicting a key would take its tenant below its reserve.
     pub(in crate::store) fn is_protected_by_reserve(&self, slot: Slot) -> bool {
         let leaving = self.keys_being_evicted(Some(self.at(slot).tenant));
-        self.is_protected_by_reserve_after_loss(
-            slot,
-            leaving.map(|id| self.bytes_with_outdated_legacy_files(id.slot())).sum(),
-        )
+        self.is_protected_by_reserve_after_loss(slot, leaving.map(|id| self.charge_of(id)).sum())
     }
 
     /// Like [`Index::is_protected_by_reserve`], but assumes that the tenant has already lost `gone_bytes`.
@@ -296,7 +292,7 @@ impl Index {
         let tenant = self.tenants.get(node.tenant as usize);
         tenant.is_some_and(|t| {
             t.never_evicts()
-                || t.charged_bytes().saturating_sub(gone_bytes + self.bytes_with_outdated_legacy_files(slot))
+                || t.charged_bytes().saturating_sub(gone_bytes + self.charge_of(self.id_of(slot)))
                     < t.reserve_bytes
         })
     }

@@ -125,7 +125,7 @@ impl KeyLifetimes {
         number: u32,
         more: Usage,
     ) -> Result<()> {
-        let own = &index.tenants[number as usize];
+        let own = &index.tenants()[number as usize];
         // A tenant that never evicts has its whole quota reserved, so its pins take nothing more from other tenants.
         if own.never_evicts() {
             return Ok(());
@@ -159,7 +159,7 @@ impl KeyLifetimes {
         let number = own.home.number;
         let mut reserved = 0_u64;
         let mut taken = 0_u64;
-        for other in index.tenants.iter().filter(|t| t.live && t.home.number != number) {
+        for other in index.tenants().iter().filter(|t| t.live && t.home.number != number) {
             reserved = reserved.saturating_add(other.guaranteed_bytes());
             taken = taken.saturating_add(other.guaranteed_bytes().max(other.pinned_bytes));
         }
@@ -217,7 +217,7 @@ impl KeyLifetimes {
         let mut index = self.base.index.lock();
         let Some(node) = index.pinned_until(id).map(|_| index.at(id.slot())) else { return Ok(()) };
         let tenant = node.tenant;
-        let more = Usage { bytes: bytes.saturating_sub(node.blocks * 512), keys: 0 };
+        let more = Usage { bytes: bytes.saturating_sub(node.bytes()), keys: 0 };
         let Err(e) = self.require_within_timed_pin_limit(&mut index, tenant, more) else { return Ok(()) };
         drop(index);
         log::info!("a value grew in place and is no longer retained: {e}");
@@ -259,7 +259,7 @@ impl EvictionGoal {
 impl Index {
     /// How much of a limit the keys pinned until a deadline use. A put may exceed the limit by that much, rather than fail.
     pub(in crate::store) fn timed_pin_usage_under_limit(&self, limit: CapacityLimit) -> u64 {
-        let tenant = limit.tenant().and_then(|number| self.tenants.get(number as usize));
+        let tenant = limit.tenant().and_then(|number| self.tenants().get(number as usize));
         if tenant.is_some_and(TenantEntry::never_evicts) {
             return 0;
         }

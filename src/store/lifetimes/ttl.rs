@@ -162,8 +162,9 @@ impl KeyLifetimes {
         let Some(life) = self.read_expiry_data(file, attr)? else { return Ok(None) };
         let has_paused =
             life.changed == attr.mtime && time_between(attr.mtime, Timespec::now()) > LONGEST_IGNORED_PAUSE;
-        let tenant_has_ttl =
-            || self.base.index.lock().tenants.get(tenant as usize).is_some_and(|it| it.ttl_seconds.is_some());
+        let tenant_has_ttl = || {
+            self.base.index.lock().tenants().get(tenant as usize).is_some_and(|it| it.ttl_seconds.is_some())
+        };
         if !has_paused || life.own_seconds.is_none() && !tenant_has_ttl() {
             return Ok(Some(life));
         }

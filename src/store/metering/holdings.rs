@@ -200,7 +200,7 @@ impl SpaceMeter {
         let quota_bytes = self.quotas.quota_bytes();
         let unlinked = &index.open_bytes.unlinked;
         let holding = |number: &u32| {
-            let tenant = index.tenants.get(*number as usize).filter(|tenant| tenant.live);
+            let tenant = index.tenants().get(*number as usize).filter(|tenant| tenant.live);
             let holding = TenantSpaceSnapshot {
                 stored_bytes: tenant.map_or(0, |t| t.charged_bytes()),
                 written_bytes: written.get(number).copied().unwrap_or(0),
@@ -211,13 +211,13 @@ impl SpaceMeter {
             (*number, holding)
         };
         let stored = index.charged().bytes;
-        let live = index.tenants.iter().filter(|tenant| tenant.live);
+        let live = index.tenants().iter().filter(|tenant| tenant.live);
         let spared =
-            space.map_or(0, |space| space.total_bytes / limits::DISK_PART).max(index.protected_bytes);
+            space.map_or(0, |space| space.total_bytes / limits::DISK_PART).max(index.protected_bytes());
         OpenFileSpaceSnapshot {
             tenants: written.keys().chain(unlinked.keys()).map(holding).collect(),
             written_bytes: written.values().sum(),
-            unlinked_bytes: index.unlinked_bytes,
+            unlinked_bytes: index.unlinked_bytes(),
             quota_bytes,
             space,
             watermark_bytes: stored - percent(stored, self.base.settings.quota.high_percent),
@@ -249,7 +249,8 @@ impl SpaceMeter {
         shortage: OpenFileSpaceShortage,
     ) -> Error {
         let own = holdings.tenants.get(&number).copied().unwrap_or_default();
-        let Some(tenant) = self.base.index.lock().tenants.get(number as usize).map(|t| t.home.tenant.clone())
+        let Some(tenant) =
+            self.base.index.lock().tenants().get(number as usize).map(|t| t.home.tenant.clone())
         else {
             return Error::no_key();
         };
@@ -288,7 +289,7 @@ impl SpaceMeter {
         if !index.holds_more_than_quota(number) {
             return Ok(());
         }
-        let tenant = index.tenants[number as usize].home.tenant.clone();
+        let tenant = index.tenants()[number as usize].home.tenant.clone();
         drop(index);
         let sentence = format!(
             "tenant {tenant} holds more than its quota in open files, including deleted ones, so a write was \
@@ -301,7 +302,7 @@ impl SpaceMeter {
     /// Refuses a tenant's new value if deleted but open files alone take so much space that the tenant's writes would fail.
     pub(in crate::store) fn refuse_if_deleted_files_fill_space(&self, number: u32) -> Result<()> {
         let index = self.base.index.lock();
-        if index.unlinked_bytes <= self.quotas.quota_bytes()
+        if index.unlinked_bytes() <= self.quotas.quota_bytes()
             && !index.open_bytes.unlinked.contains_key(&number)
         {
             return Ok(());

@@ -7,8 +7,8 @@ use super::SpaceMeter;
 use super::samples::WrittenFileSizeSample;
 use crate::error::Result;
 use crate::os::{self, Attr, has_excess_blocks};
-use crate::store::index::grants::{FileSpaceGrant, GRANT_BLOCK_BYTES};
-use crate::store::index::{Index, Node, NodeId, ROOT};
+use crate::store::index::grants::GRANT_BLOCK_BYTES;
+use crate::store::index::{Index, NodeId, ROOT};
 use crate::store::records::lookup::LockedKey;
 use crate::store::threads::turn::TimeSlice;
 
@@ -67,15 +67,8 @@ impl SpaceMeter {
         if freed == 0 {
             return;
         }
-        let mut index = self.base.index.lock();
-        let Ok(&Node { tenant, blocks, .. }) = index.linked(id) else { return };
-        if index.is_never_evicted(id) {
-            // The edit allocates the freed blocks again when it ends, so reserve them, or other writers could take them.
-            let grant = index.grants.entry(id).or_insert(FileSpaceGrant { tenant, bytes: 0 });
-            grant.bytes = grant.bytes.max(blocks * 512);
-        }
-        // This cannot fail, since the node is linked.
-        _ = index.set_blocks(id, blocks.saturating_sub(freed));
+        // A node that is no longer linked has no size to correct.
+        _ = self.base.index.lock().lend_freed_blocks(id, freed);
     }
 
     /// Recounts a value that is edited in place, if its file has become smaller than its counted size.

@@ -113,7 +113,7 @@ impl SpaceMeter {
         let attr = os::stat_unsettled(&*file).ok()?;
         let edited = staged_by.is_none().then_some(node);
         let index = self.base.index.lock();
-        let counted = |id| index.linked(id).map_or_else(|_| index.unlinked_bytes_of(id), |n| n.blocks * 512);
+        let counted = |id| index.linked(id).map_or_else(|_| index.unlinked_bytes_of(id), |n| n.bytes());
         let most_in_place =
             edited.and_then(|id| index.max_bytes_for_edit_in_place(id, self.quotas.quota_bytes()));
         let growth = FileGrowthFacts {

@@ -60,13 +60,13 @@ impl UnevictableBytesTally {
         writer: Option<u32>,
     ) -> UnevictableBytesTally {
         let with_retained = match limit.tenant() {
-            Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.pinned_bytes),
-            None => index.pinned_bytes,
+            Some(number) => index.tenants().get(number as usize).map_or(0, |tenant| tenant.pinned_bytes),
+            None => index.pinned_bytes(),
         };
         let reserves = match limit.tenant() {
             Some(_) => 0,
             None => {
-                writer.map_or(index.protected_bytes, |number| index.bytes_unevictable_for_tenant(number))
+                writer.map_or(index.protected_bytes(), |number| index.bytes_unevictable_for_tenant(number))
                     - with_retained
             }
         };
@@ -149,7 +149,7 @@ impl SpaceMeter {
         if pinned(CapacityLimit::Quota) == 0 {
             return self.quotas.quota_bytes();
         }
-        let live = index.tenants.iter().filter(|tenant| tenant.live);
+        let live = index.tenants().iter().filter(|tenant| tenant.live);
         let in_reserves =
             live.map(|t| t.reserve_bytes.saturating_sub(pinned(CapacityLimit::TenantQuota(t.home.number))));
         in_reserves.fold(self.quotas.quota_bytes().saturating_sub(pinned(CapacityLimit::Quota)), u64::max)
@@ -165,8 +165,8 @@ impl SpaceMeter {
     ) -> u64 {
         let of_tenant = self.unevictable_by_tenant(index, put, obstacle);
         let tenants = match limit.tenant() {
-            Some(number) => index.tenants.get(number as usize..=number as usize).unwrap_or_default(),
-            None => &index.tenants,
+            Some(number) => index.tenants().get(number as usize..=number as usize).unwrap_or_default(),
+            None => &index.tenants(),
         };
         let mut bytes: u64 = tenants.iter().filter(|tenant| tenant.charged_bytes() > 0).map(of_tenant).sum();
         if obstacle >= UnevictableReason::InUse {
@@ -204,7 +204,7 @@ impl SpaceMeter {
     /// writer's own tenant is counted first and usually has enough, so few puts visit the other tenants.
     pub(in crate::store) fn can_evict_freely(&self, index: &Index, put: PutNeedingSpace, bytes: u64) -> bool {
         let unevictable = self.unevictable_by_tenant(index, put, UnevictableReason::Surplus);
-        let (earlier, from_writer) = index.tenants.split_at(put.tenant as usize);
+        let (earlier, from_writer) = index.tenants().split_at(put.tenant as usize);
         let mut found_bytes = 0;
         for tenant in from_writer.iter().chain(earlier) {
             if tenant.charged_bytes() > tenant.pinned_bytes {
@@ -235,7 +235,7 @@ impl SpaceMeter {
             if keeps_all {
                 return tenant.charged_bytes();
             }
-            let directories = match index.directories.get(&number) {
+            let directories = match index.directories().get(&number) {
                 Some(tally) if obstacle >= UnevictableReason::Directories => tally.bytes,
                 Some(tally) if obstacle == UnevictableReason::KeptDirectories && tally.bytes > 0 => {
                     index.unreclaimable_directory_bytes(tenant.node, &spared)
@@ -256,7 +256,7 @@ impl SpaceMeter {
     ) -> HashSet<NodeId> {
         let mut spared: HashSet<NodeId> = put.replaces.into_iter().collect();
         if obstacle >= UnevictableReason::InUse {
-            spared.extend(index.protected_empty_values.keys());
+            spared.extend(index.protected_empty_values());
             let edits = self.base.writes.in_place_edits().into_iter();
             spared.extend(
                 edits.filter(|it| obstacle >= UnevictableReason::Passing || !it.is_closing).map(|it| it.node),
@@ -283,20 +283,20 @@ impl Index {
     fn unpinned_bytes_of(&self, nodes: impl Iterator<Item = NodeId>) -> BytesByTenant {
         let mut bytes = BytesByTenant::new();
         for node in nodes.filter_map(|id| self.linked(id).ok()).filter(|node| !node.pinned) {
-            *bytes.entry(node.tenant).or_default() += node.blocks * 512;
+            *bytes.entry(node.tenant).or_default() += node.bytes();
         }
         bytes
     }
 
     /// Whether a tenant's open files, deleted or not, would keep it above its quota if all its closed keys were evicted.
     pub(super) fn holds_more_than_quota(&self, number: u32) -> bool {
-        let Some(tenant) = self.tenants.get(number as usize) else { return false };
+        let Some(tenant) = self.tenants().get(number as usize) else { return false };
         let exceeds = |bytes| self.exceeds_quota_with_deleted_files(number, bytes);
         if !exceeds(tenant.charged_bytes()) {
             return false;
         }
         let open = self.unpinned_bytes_of(self.open_nodes()).get(&number).copied().unwrap_or(0);
-        let directories = self.directories.get(&number).map_or(0, |tally| tally.bytes);
+        let directories = self.directories().get(&number).map_or(0, |tally| tally.bytes);
         match self.open_bytes.unlinked_bytes_of_tenant(number) {
             // Keys that are open can still have grown in place beyond the quota.
             0 => tenant.quota_bytes.is_some_and(|quota| open > quota),
@@ -310,7 +310,7 @@ impl Index {
         let mut kept_bytes = UnevictableBytesTally::from_totals(self, CapacityLimit::Quota, None)
             .unevictable(UnevictableReason::Protected);
         for (number, open_bytes) in self.unpinned_bytes_of(open) {
-            let Some(tenant) = self.tenants.get(number as usize) else { continue };
+            let Some(tenant) = self.tenants().get(number as usize) else { continue };
             kept_bytes += (tenant.pinned_bytes + open_bytes).saturating_sub(tenant.protected_bytes());
         }
         self.charged().bytes.saturating_sub(kept_bytes)
@@ -324,7 +324,7 @@ impl Index {
         quota_bytes: u64,
     ) -> Option<u64> {
         let node = self.linked(id).ok()?;
-        let own = if self.is_pinned_for_ever(id) { node.blocks * 512 } else { 0 };
+        let own = if self.is_pinned_for_ever(id) { node.bytes() } else { 0 };
         Some(
             quota_bytes.saturating_sub(
                 UnevictableBytesTally::from_totals(self, CapacityLimit::Quota, Some(node.tenant))
@@ -337,7 +337,7 @@ impl Index {
     /// The most bytes that a value may allocate when it is edited in place. The result is never less than its current
     /// size, so that lowering the quota does not get a pinned key evicted.
     pub(in crate::store) fn max_bytes_for_edit_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
-        let has = self.linked(id).ok()?.blocks * 512;
+        let has = self.linked(id).ok()?.bytes();
         self.max_size_reachable_by_eviction(id, quota_bytes).map(|room| room.max(has))
     }
 }

@@ -156,7 +156,7 @@ impl RecordMover {
         {
             let mut index = self.base.index.lock();
             index.mark_legacy_files_outdated(id)?;
-            index.set_blocks(id, blocks)?;
+            index.set_record_blocks(id, blocks)?;
         }
         attached.migrated.fetch_add(1, Ordering::Relaxed);
         step!("migrate.renamed");

@@ -100,7 +100,8 @@ impl RecordMover {
     pub(in crate::store) fn advance_all_directory_renames(&self, most: usize, turn: TimeSlice) {
         let tenant_epochs: Vec<_> = {
             let index = self.base.index.lock();
-            let moving = index.tenants.iter().filter(|t| t.home.relocation.has_unfinished_directory_rename());
+            let moving =
+                index.tenants().iter().filter(|t| t.home.relocation.has_unfinished_directory_rename());
             moving.map(|t| Arc::clone(&t.home)).collect()
         };
         tenant_epochs.iter().for_each(|tenant_epoch| self.advance_directory_rename(tenant_epoch, most, turn));

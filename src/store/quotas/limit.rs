@@ -104,7 +104,7 @@ impl CapacityLimit {
     pub(in crate::store) fn used_by_published_records(self, index: &Index) -> u64 {
         match self {
             CapacityLimit::TenantQuota(number) | CapacityLimit::OwnerQuota(number) => {
-                index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes())
+                index.tenants().get(number as usize).map_or(0, |t| t.charged_bytes())
             }
             _ if self.limits_disk_blocks_or_inodes() && index.attached.is_on_other_filesystem => {
                 self.amount_in(index.charged()).saturating_sub(self.amount_in(index.attached.served))
@@ -117,7 +117,7 @@ impl CapacityLimit {
     /// limits leave that out, because the disk's free space already accounts for the values being written.
     pub(in crate::store) fn used(self, index: &Index) -> u64 {
         match self {
-            CapacityLimit::TenantQuota(number) if (number as usize) < index.tenants.len() => {
+            CapacityLimit::TenantQuota(number) if (number as usize) < index.tenants().len() => {
                 index.bytes_against_tenant_quota(number)
             }
             CapacityLimit::Quota | CapacityLimit::MaxKeys => {
@@ -130,8 +130,8 @@ impl CapacityLimit {
     /// How much of a quota or of `--max-keys` is reserved by publications that are under way.
     pub(in crate::store) fn reserved_by_publications(self, index: &Index) -> u64 {
         match self.tenant() {
-            Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.reserved_bytes),
-            None => self.amount_in(Usage { bytes: index.reserved_bytes, keys: index.reserved_keys }),
+            Some(number) => index.tenants().get(number as usize).map_or(0, |tenant| tenant.reserved_bytes),
+            None => self.amount_in(index.reserved()),
         }
     }
 
@@ -207,7 +207,7 @@ impl Quotas {
     pub(in crate::store) fn eviction_goal_of(&self, index: &Index, limit: CapacityLimit) -> EvictionGoal {
         let size = match limit {
             CapacityLimit::TenantQuota(number) => {
-                index.tenants.get(number as usize).and_then(|t| t.quota_bytes)
+                index.tenants().get(number as usize).and_then(|t| t.quota_bytes)
             }
             CapacityLimit::Quota => Some(self.quota_bytes()),
             CapacityLimit::OwnerQuota(number) => self.learned_sizes.bytes_of(Some(number)),
@@ -237,7 +237,7 @@ impl Quotas {
 
     /// The usage above which background eviction starts for a limit. For a tenant that never evicts, it is the whole quota.
     pub(in crate::store) fn background_eviction_threshold(&self, index: &Index, level: EvictionGoal) -> u64 {
-        let tenant = level.limit.tenant().and_then(|number| index.tenants.get(number as usize));
+        let tenant = level.limit.tenant().and_then(|number| index.tenants().get(number as usize));
         let kept =
             tenant.map_or(0, |t| if t.never_evicts() { level.size } else { t.reserve_bytes.min(level.size) });
         percent(level.size, self.base.settings.quota.high_percent).max(kept)

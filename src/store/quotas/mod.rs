@@ -60,7 +60,7 @@ impl Quotas {
     pub(super) fn no_space_error(&self, why: &str) -> Error {
         Error::new(
             Kind::NoSpace,
-            format!("{why} ({} of {} bytes used)", self.base.index.lock().usage.bytes, self.quota_bytes()),
+            format!("{why} ({} of {} bytes used)", self.base.index.lock().usage().bytes, self.quota_bytes()),
         )
     }
 

@@ -93,7 +93,8 @@ pub(in crate::store) enum CountedPins {
 impl CountedPins {
     /// The counted bytes of a tenant, or for `None` of the store.
     pub(super) fn bytes(self, index: &Index, tenant: Option<u32>) -> u64 {
-        let pinned = tenant.map_or(index.pinned_bytes, |number| index.tenants[number as usize].pinned_bytes);
+        let pinned =
+            tenant.map_or(index.pinned_bytes(), |number| index.tenants()[number as usize].pinned_bytes);
         if self == CountedPins::Pins { pinned - index.retentions.usage(tenant).bytes } else { pinned }
     }
 }
@@ -123,7 +124,7 @@ impl Quotas {
             return Ok(());
         }
         let index = self.base.index.lock();
-        if index.tenants[tenant_epoch.number as usize].never_evicts() {
+        if index.tenants()[tenant_epoch.number as usize].never_evicts() {
             // A tenant that never evicts has its whole quota reserved, so its pins take nothing more from other tenants.
             return Ok(());
         }
@@ -150,7 +151,7 @@ impl Quotas {
         };
         let others = counted.bytes(index, None) - counted.bytes(index, Some(number));
         let free = self.quota_bytes().saturating_sub(others);
-        if index.tenants.iter().any(is_other) { free / 2 } else { free / 10 * 9 }
+        if index.tenants().iter().any(is_other) { free / 2 } else { free / 10 * 9 }
     }
 
     /// Fails with [`Kind::TenantQuota`] if a value was unpinned because an edit grew it past the bytes that its tenant
@@ -177,8 +178,8 @@ impl Quotas {
             let Some(node) = index.linked(id).ok().filter(|_| index.is_pinned_for_ever(id)) else {
                 return Ok(());
             };
-            let tenant = &index.tenants[node.tenant as usize];
-            let more_bytes = bytes.saturating_sub(node.blocks * 512);
+            let tenant = &index.tenants()[node.tenant as usize];
+            let more_bytes = bytes.saturating_sub(node.bytes());
             let pinned = CountedPins::Pins.bytes(&index, Some(node.tenant)).saturating_add(more_bytes);
             if more_bytes > 0
                 && !tenant.never_evicts()
@@ -189,7 +190,7 @@ impl Quotas {
                     "the tenant's pinned values would exceed its quota",
                 ));
             }
-            (Arc::clone(&tenant.home), node.blocks * 512)
+            (Arc::clone(&tenant.home), node.bytes())
         };
         self.check_pin_limit_for_owner(
             &tenant_epoch,

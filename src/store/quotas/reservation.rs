@@ -35,9 +35,7 @@ impl<'a> Reservation<'a> {
         tenant: u32,
         Usage { bytes, keys }: Usage,
     ) -> Self {
-        index.reserved_bytes += bytes;
-        index.reserved_keys += keys;
-        index.tenants[tenant as usize].reserved_bytes += bytes;
+        index.begin_reservation(tenant, Usage { bytes, keys });
         Reservation { lock, tenant, bytes, keys }
     }
 
@@ -68,9 +66,7 @@ impl StagedValueReservation {
 
     /// Ends the reservation. The caller has the index locked.
     pub(in crate::store) fn end(self, index: &mut Index) {
-        index.reserved_bytes -= self.bytes;
-        index.reserved_keys -= self.keys;
-        index.change_tenant(self.tenant, |tenant| tenant.reserved_bytes -= self.bytes);
+        index.end_reservation(self.tenant, Usage { bytes: self.bytes, keys: self.keys });
     }
 }
 
@@ -90,7 +86,7 @@ impl Quotas {
         bytes: u64,
     ) -> Result<Option<Reservation<'_>>> {
         let mut index = self.base.index.lock();
-        let tenant = &index.tenants[number as usize];
+        let tenant = &index.tenants()[number as usize];
         if bytes == 0 || !tenant.never_evicts() {
             return Ok(None);
         }

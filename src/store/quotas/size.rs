@@ -92,7 +92,7 @@ impl Quotas {
             (quota.bytes_of(sizes.disk_bytes), sizes.option)
         };
         self.require_quota_covers_reserves(bytes)?;
-        let pinned = self.base.index.lock().pinned_bytes;
+        let pinned = self.base.index.lock().pinned_bytes();
         if pinned > bytes {
             let sentence =
                 format!("{pinned} bytes are pinned, more than a quota of {bytes} bytes; unpin some first");

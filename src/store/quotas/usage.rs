@@ -18,7 +18,7 @@ impl Quotas {
         needs: SpaceRequest,
     ) -> bool {
         let index = self.base.index.lock();
-        let reserved = Usage { bytes: index.reserved_bytes + needs.bytes, keys: index.reserved_keys + 1 };
+        let reserved = Usage { bytes: index.reserved().bytes + needs.bytes, keys: index.reserved().keys + 1 };
         let levels = self.eviction_goals_for_tenant(&index, tenant_epoch.number);
         levels.iter().all(|level| level.limit.amount_in(reserved) <= level.size / RESERVATION_LIMIT_DIVISOR)
     }
@@ -83,7 +83,7 @@ impl Quotas {
             .and_then(|t| index.child(ROOT, t.as_str().as_bytes()))
             .and_then(|node| index.tenant_of(node).ok())
             .map(|t| (t.usage.bytes, t.usage.keys, t.quota_bytes.unwrap_or(quota).min(quota)));
-        of_tenant.unwrap_or((index.usage.bytes, index.usage.keys, quota))
+        of_tenant.unwrap_or((index.usage().bytes, index.usage().keys, quota))
     }
 
     /// Logs a warning if the quota is larger than the disk.

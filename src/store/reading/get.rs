@@ -136,7 +136,7 @@ impl ValueReader {
         is_hit: bool,
     ) {
         let mut index = self.base.index.lock();
-        index.opened(locked.id, opener, Some(value.attr.size_bytes));
+        index.opened(locked.id, opener);
         if is_hit {
             self.hits.count_hit_locked(index, locked.id, locked.place.name, value.attr.size_bytes);
         }
@@ -146,7 +146,7 @@ impl ValueReader {
     /// dropped one by one.
     pub(crate) fn is_slow_to_delete(&self, id: NodeId) -> bool {
         const SLOW_DELETE_THRESHOLD_BYTES: u64 = 16 << 20;
-        self.base.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > SLOW_DELETE_THRESHOLD_BYTES)
+        self.base.index.lock().get(id).is_ok_and(|node| node.bytes() > SLOW_DELETE_THRESHOLD_BYTES)
     }
 
     /// Returns whether changing this node is likely to block, because its record is not in the kernel's cache or

@@ -117,7 +117,7 @@ impl Records {
             tenant_epoch.known.add_record(place.digest, ino);
             {
                 let mut index = self.base.index.lock();
-                index.set_blocks(id, blocks)?;
+                index.set_record_blocks(id, blocks)?;
                 index.dir_mut(id)?.recorded = true;
             }
             if self.base.disk.syncs_every_change() {

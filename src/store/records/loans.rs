@@ -73,7 +73,7 @@ impl Records {
             index.release_tenant_number_of_record(loan);
             match found {
                 Ok(Some(attr)) if !attr.named => {
-                    count_deleted_record_as_open(&mut index, loan, attr.blocks * 512)
+                    count_deleted_record_as_open(&mut index, loan, attr.allocated_bytes())
                 }
                 // The record is gone, or it still has a name because it is in the quarantine or belongs to another node.
                 Ok(found) if found.is_none() || !may_be_in_trash => {}

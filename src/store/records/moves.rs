@@ -27,8 +27,6 @@ pub(in crate::store) struct KeyChange<'a> {
 pub(in crate::store) struct RecordMoveOutcome {
     /// The blocks that the record occupies now; `None` for a directory without a record.
     pub(in crate::store) blocks: Option<u64>,
-    /// The length of the value; `None` for a directory without a record.
-    pub(in crate::store) payload_bytes: Option<u64>,
     /// Set if the record was copied and the original could not be deleted.
     pub(in crate::store) delete_error: Option<Error>,
     /// The result of the sync after the move, if the store's durability requires one.
@@ -48,12 +46,7 @@ impl Records {
         let (file, before, mut record) = match self.open_record(tenant_epoch, old, false)? {
             RecordLookup::Record(file, attr, record) => (file, attr, record),
             RecordLookup::Absent if old.kind == RecordKind::Directory => {
-                return Ok(RecordMoveOutcome {
-                    blocks: None,
-                    payload_bytes: None,
-                    delete_error: None,
-                    synced: Ok(()),
-                });
+                return Ok(RecordMoveOutcome { blocks: None, delete_error: None, synced: Ok(()) });
             }
             _ => return Err(key_not_found_error(&old.key)),
         };
@@ -154,8 +147,7 @@ impl Records {
             }
             Ok(())
         })();
-        let payload_bytes = Some(record.payload_bytes);
-        Ok(RecordMoveOutcome { blocks: Some(blocks), payload_bytes, delete_error: None, synced })
+        Ok(RecordMoveOutcome { blocks: Some(blocks), delete_error: None, synced })
     }
 
     /// Renames a record by copying it, because its metadata has no room for both the old and the new key. The
@@ -199,11 +191,6 @@ impl Records {
             Err(e) => (Some(e), synced),
         };
         self.note_record_replaced_by_copy(id);
-        Ok(RecordMoveOutcome {
-            blocks: Some(blocks),
-            payload_bytes: Some(attr.size_bytes),
-            delete_error,
-            synced,
-        })
+        Ok(RecordMoveOutcome { blocks: Some(blocks), delete_error, synced })
     }
 }

@@ -51,7 +51,7 @@ impl Records {
         let mut index = self.base.index.lock();
         tenant_epoch.relocation.mark_record_moved(place.digest);
         match blocks.filter(|_| index.linked(id).is_ok()) {
-            Some(blocks) => index.set_blocks(id, blocks),
+            Some(blocks) => index.set_record_blocks(id, blocks),
             None => Ok(()),
         }
     }
@@ -63,7 +63,7 @@ impl Records {
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
     ) -> Result<()> {
-        let Some(ObsoleteRecordAtRenameTarget { key, blocks }) =
+        let Some(ObsoleteRecordAtRenameTarget { key, .. }) =
             tenant_epoch.relocation.obsolete_record_at_target(place.digest)
         else {
             return Ok(());
@@ -72,9 +72,10 @@ impl Records {
             self.delete_record(tenant_epoch, &place.under_stored_key(tenant_epoch, key, place.kind))?;
         let id = self.node_at(tenant_epoch, place);
         let mut index = self.base.index.lock();
+        let uncharged = index.replace_obsolete_record(id, place, None);
+        // The copy is gone even if its key has no node any more.
         tenant_epoch.relocation.set_obsolete_record_at_target(place.digest, None);
-        let own = index.linked(id)?.blocks.saturating_sub(blocks);
-        index.set_blocks(id, own).and(deleted.outcome)
+        uncharged.and(deleted.outcome)
     }
 
     /// Locks a key whose record's attributes are about to change, and deletes any outdated copy left by a directory rename.

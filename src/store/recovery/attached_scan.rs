@@ -126,7 +126,7 @@ impl Recovery {
         }
         for duplicate in found.duplicates {
             let tenant_epoch = self.records.tenant_epoch(&duplicate.tenant)?;
-            let bytes = duplicate.attr.blocks * 512;
+            let bytes = duplicate.attr.allocated_bytes();
             let mut index = self.base.index.lock();
             if tenant_epoch.fence.closed_towards().is_some() {
                 index.count_hidden(tenant_epoch.number, Usage { bytes, keys: 0 });
@@ -231,7 +231,7 @@ impl LegacyDirScanner<'_> {
         if tenant_epoch.fence.closed_towards().is_some() {
             let mut scanned = self.found.lock();
             let hidden = scanned.hidden.entry(tenant_epoch.number).or_default();
-            *hidden = Usage { bytes: hidden.bytes + found.attr.blocks * 512, keys: hidden.keys + 1 };
+            *hidden = Usage { bytes: hidden.bytes + found.attr.allocated_bytes(), keys: hidden.keys + 1 };
             return Ok(());
         }
         let digest = Digest::of(&tenant_epoch.tenant, found.key.as_bytes(), RecordKind::File);

@@ -31,7 +31,7 @@ impl Recovery {
             let rename = || self.base.disk.staging().rename(name, &shard, &file_name, RenameHow::Replace);
             self.base.disk.spare_blocks().release_and_retry_if_disk_full(rename)?;
         } else if !record.pinned
-            && !self.base.index.lock().tenants[tenant_epoch.number as usize].never_evicts()
+            && !self.base.index.lock().tenants()[tenant_epoch.number as usize].never_evicts()
         {
             shard.unlink(&file_name)?;
         }

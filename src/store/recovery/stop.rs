@@ -202,7 +202,7 @@ impl Recovery {
             }
             write(&bytes)?;
         }
-        let Index { nodes, order: keys, retentions, .. } = &mut *index;
+        let (nodes, keys, retentions) = index.parts_for_checkpoint();
         let mut walk = EvictionOrderCursor::default();
         let mut has_ended = false;
         let mut count = 0;
@@ -212,7 +212,6 @@ impl Recovery {
             has_ended = had_ended || keys.list_next_slots(&mut walk, KEYS_PER_ENCODING_JOB, &mut slots);
             Ok((!had_ended).then_some(slots))
         };
-        let nodes = &*nodes;
         let threads = pipeline::thread_count_for_key_count(plan.keys);
         let encode = |slots: Vec<_>| plan.encode(nodes, retentions, &slots, with_order);
         let mut retained = Vec::new();
@@ -262,10 +261,10 @@ impl Recovery {
         if self.base.run_state.checkpoint_invalid.load(Ordering::Relaxed) {
             return Err(no_checkpoint_error("an operation failed halfway"));
         }
-        let trash_bytes = (!index.has_uncounted_trash).then_some(index.trash_bytes);
+        let trash_bytes = index.trash_bytes();
         let mut plan = CheckpointPlan { trash_bytes, ..CheckpointPlan::default() };
-        plan.tenants.resize(index.tenants.len(), None);
-        let tenants = || live.iter().map(|tenant| &index.tenants[tenant.number as usize]);
+        plan.tenants.resize(index.tenants().len(), None);
+        let tenants = || live.iter().map(|tenant| &index.tenants()[tenant.number as usize]);
         tenants().try_for_each(|tenant| plan.add_tenant(index, tenant))?;
         let tops = tenants().map(|tenant| tenant.node).chain(tenants().map(|tenant| tenant.unspelled));
         plan.numbers.extend(tops.map(NodeId::slot).zip(0..));
@@ -393,7 +392,7 @@ fn checkpoint_entry_of(node: &Node, parent: u32) -> CheckpointEntry<'_> {
     let kind = if directory.is_some() { RecordKind::Directory } else { node.kind };
     let name = &*node.name;
     let pinned = node.pinned;
-    let blocks = node.blocks;
+    let blocks = node.bytes() / 512;
     let cookie = node.cookie;
     CheckpointEntry { parent, name, kind, pinned, blocks, cookie, heat: 0, handle: &[], directory }
 }

@@ -166,7 +166,7 @@ impl StatusReporter {
         status.keys = status.tenants.iter().map(|t| t.keys).sum();
         status.staged_bytes =
             homes.iter().map(|home| self.meter.uncounted_bytes_written_by_tenant(home.number)).sum();
-        let pinned = |number: u32| self.base.index.lock().tenants[number as usize].pinned_bytes;
+        let pinned = |number: u32| self.base.index.lock().tenants()[number as usize].pinned_bytes;
         status.pinned_bytes = homes.iter().map(|home| pinned(home.number)).sum();
         if let Some(own) = audience.own_tenant() {
             status.quota_bytes = self.quotas.usage(Some(own)).2;
@@ -200,7 +200,7 @@ impl StatusReporter {
             ttl_seconds: t.ttl_seconds,
             evict: t.evict.as_str(),
         };
-        let visible = || index.tenants.iter().filter(|t| t.live && audience.includes(&t.home.tenant));
+        let visible = || index.tenants().iter().filter(|t| t.live && audience.includes(&t.home.tenant));
         let mut tenants: Vec<_> = visible().map(line).collect();
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
         let has_no_disk = self.base.disk.is_disk_failed() || self.base.disk.missing_drive().is_some();
@@ -220,8 +220,8 @@ impl StatusReporter {
                 ),
             },
             quota_bytes: self.quotas.quota_bytes(),
-            used_bytes: index.usage.bytes,
-            keys: index.usage.keys,
+            used_bytes: index.usage().bytes,
+            keys: index.usage().keys,
             evict: self.base.settings.policy.as_str(),
             evicted_keys: counters.iter().map(|it| it.evicted_keys()).sum(),
             evictions_inline: count(&|it| &it.evictions_inline),
@@ -230,7 +230,7 @@ impl StatusReporter {
             hits: count(&|it| &it.hits),
             misses: count(&|it| &it.misses),
             staged_bytes: self.base.writes.staged_bytes(),
-            pinned_bytes: index.pinned_bytes,
+            pinned_bytes: index.pinned_bytes(),
             quarantined: count(&|it| &it.quarantined),
             longest_key_bytes: self.base.disk.max_key_bytes(&Tenant::default_tenant()),
             generation: tenants.iter().map(|t| t.epoch).max().unwrap_or(0),
@@ -247,7 +247,7 @@ impl StatusReporter {
         let counts = |line: &TenantStatus| {
             let tenant = index.tenant_of(index.child(ROOT, line.name.as_bytes())?).ok()?;
             let tenant_epoch = &tenant.home;
-            let tally = index.directories.get(&tenant_epoch.number);
+            let tally = index.directories().get(&tenant_epoch.number);
             Some(TenantCounts {
                 was_cleared: tenant_epoch.fence.epoch().0 > 0,
                 hits: tenant_epoch.counters.hits.load(Ordering::Relaxed),
@@ -287,8 +287,9 @@ impl StatusReporter {
         let store_quota = self.quotas.quota_bytes();
         let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.quota_bytes.is_some());
         let quota_bytes = tenant.and_then(|t| t.quota_bytes).map_or(store_quota, |own| own.min(store_quota));
-        let Usage { bytes, keys } = tenant.map_or(index.usage, |tenant| tenant.usage);
-        let on_disk = disk_bytes.saturating_add(index.charged().bytes.saturating_sub(index.protected_bytes));
+        let Usage { bytes, keys } = tenant.map_or(index.usage(), |tenant| tenant.usage);
+        let on_disk =
+            disk_bytes.saturating_add(index.charged().bytes.saturating_sub(index.protected_bytes()));
         let Some(tenant) = tenant.filter(|tenant| tenant.never_evicts()) else {
             let available_bytes = quota_bytes.saturating_sub(bytes).min(on_disk);
             return SpaceReport { quota_bytes, used_bytes: bytes, available_bytes, keys };

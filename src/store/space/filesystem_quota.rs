@@ -114,8 +114,8 @@ impl SpaceAllocator {
         }
         let owner = |tenant: &TenantEntry| index.dir(tenant.node).ok().map(|dir| dir.attr.uid);
         // A tenant directory that root owns says nothing about which user writes in it.
-        let user = index.tenants.get(writer as usize).and_then(owner).filter(|uid| *uid != 0);
-        let of_user = index.tenants.iter().filter(|tenant| user.is_some() && owner(tenant) == user);
+        let user = index.tenants().get(writer as usize).and_then(owner).filter(|uid| *uid != 0);
+        let of_user = index.tenants().iter().filter(|tenant| user.is_some() && owner(tenant) == user);
         let largest =
             of_user.max_by_key(|tenant| tenant.charged_bytes().saturating_sub(tenant.protected_bytes()));
         CapacityLimit::OwnerQuota(largest.map_or(writer, |tenant| tenant.home.number))

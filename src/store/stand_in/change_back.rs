@@ -43,6 +43,6 @@ impl StandInTransfer {
 
     pub(super) fn has_no_keys_or_extra_tenants(&self) -> bool {
         let index = self.base.index.lock();
-        index.usage.keys == 0 && index.tenants.len() == 1
+        index.usage().keys == 0 && index.tenants().len() == 1
     }
 }

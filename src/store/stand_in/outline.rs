@@ -295,7 +295,7 @@ impl StandInTransfer {
 
     fn pinned_keys(&self) -> BTreeSet<u64> {
         let mut pins = BTreeSet::new();
-        if self.base.index.lock().pinned_bytes == 0 {
+        if self.base.index.lock().pinned_bytes() == 0 {
             return pins;
         }
         for id in self.base.index.nodes_where(|node| node.pinned).filter(|id| self.records.is_pinned(*id)) {

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::TenantEditor;
-use crate::config::DeclaredSettings;
+use crate::config::{DeclaredSettings, TenantEviction};
 use crate::error::{Kind, Result};
 use crate::key::Tenant;
 
@@ -19,9 +19,21 @@ const MAX_LIMIT_RETRIES_PER_ROUND: usize = 64;
 /// The tenants whose limits in the tenants file are not in force yet, each with its declared settings.
 pub(in crate::store) type UnappliedTenantLimits = VecDeque<(Tenant, DeclaredSettings)>;
 
+/// The hash is stored, so its text must stay the same in every release.
 fn hash_of_limits(declared: &DeclaredSettings) -> [u8; 8] {
-    let limits = (declared.quota_bytes, declared.reserve_bytes, declared.ttl_seconds, declared.evict);
-    xxh3_64(format!("{limits:?}").as_bytes()).to_le_bytes()
+    let limit = |limit: Option<Option<u64>>| match limit {
+        None => "None".to_owned(),
+        Some(None) => "Some(None)".to_owned(),
+        Some(Some(number)) => format!("Some(Some({number}))"),
+    };
+    let [quota, reserve, ttl] =
+        [declared.quota_bytes, declared.reserve_bytes, declared.ttl_seconds].map(limit);
+    let evict = match declared.evict {
+        None => "None",
+        Some(TenantEviction::Auto) => "Some(Auto)",
+        Some(TenantEviction::Never) => "Some(Never)",
+    };
+    xxh3_64(format!("({quota}, {reserve}, {ttl}, {evict})").as_bytes()).to_le_bytes()
 }
 
 impl TenantEditor {
@@ -80,5 +92,22 @@ impl TenantEditor {
         // Check first, since `change_tenant_limits` takes a lock that a removal may have.
         self.check_tenant_limits(tenant, self.tree.tenant_limits(tenant)?.overridden_by(declared))?;
         self.change_tenant_limits(tenant, |limits| *limits = limits.overridden_by(declared))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hash_of_limits_is_the_one_that_earlier_releases_have_stored() {
+        let declared = DeclaredSettings {
+            quota_bytes: Some(Some(4096)),
+            reserve_bytes: Some(None),
+            evict: Some(TenantEviction::Never),
+            ..DeclaredSettings::default()
+        };
+        let stored = xxh3_64(b"(Some(Some(4096)), Some(None), None, Some(Never))");
+        assert_eq!(hash_of_limits(&declared), stored.to_le_bytes());
     }
 }

@@ -49,11 +49,11 @@ fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
             let node = index.at(s);
             let dir = index.at(s).dir.as_ref()?;
             let mode = (dir.attr.mode, dir.attr.uid, dir.recorded, dir.subdirs);
-            Some(format!("{:?} {mode:?} {}", node.name.escape_ascii().to_string(), node.blocks))
+            Some(format!("{:?} {mode:?} {}", node.name.escape_ascii().to_string(), node.bytes()))
         })
         .collect();
     dirs.sort();
-    (order, dirs, index.usage.bytes, index.pinned_bytes)
+    (order, dirs, index.usage().bytes, index.pinned_bytes())
 }
 
 /// The directories' times, which only a checkpoint restores exactly.
@@ -296,14 +296,14 @@ fn a_removal_that_came_after_the_stop_costs_no_scan() {
     let retained = put(&bench, b"retained", b"v").unwrap();
     bench.attributes.set_retention(retained, 3600).unwrap();
     let others: BTreeMap<_, _> = tree(&bench).into_iter().filter(|((of, _), _)| of != "a").collect();
-    let usage = bench.index.lock().usage;
+    let usage = bench.index.lock().usage();
     bench.close().unwrap();
     bench.drop_store();
     let pending = [of_tenant("a", 4)];
     let store = open_pending(&bench.root(), &bench.settings, &pending).unwrap();
     assert_eq!((of(&store, "a").len(), scanned(&store)), (0, 0));
     assert_eq!((tree(&store), store.tree.check_index_consistency()), (others, vec![]));
-    assert_eq!(store.index.lock().usage, usage);
+    assert_eq!(store.index.lock().usage(), usage);
     let retained = store.records.child(default_dir(&store), b"retained").unwrap();
     assert!(store.lifetimes.retention_seconds_left(retained).is_some());
     assert_eq!(status_of(&store, "a").1, "removing");
@@ -332,15 +332,15 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
             }
             _ => bench.removing.remove(&removal).unwrap(),
         }
-        let usage = bench.index.lock().usage;
+        let usage = bench.index.lock().usage();
         Left::by(&mut bench);
         let store = open_pending(&bench.root(), &bench.settings, std::slice::from_ref(&removal)).unwrap();
-        assert_eq!((scanned(&store), store.index.lock().usage), (0, usage), "{stage}");
+        assert_eq!((scanned(&store), store.index.lock().usage()), (0, usage), "{stage}");
         assert_eq!((tree(&store), store.tree.check_index_consistency()), (others.clone(), vec![]), "{stage}");
         store.removing.remove(&removal).unwrap();
         store.removing.open_scope(&removal.scope, removal.generation).unwrap();
         store.removing.empty_trash().unwrap();
-        assert_eq!((tree(&store), store.index.lock().hidden.bytes), (others, 0), "{stage}");
+        assert_eq!((tree(&store), store.index.lock().hidden().bytes), (others, 0), "{stage}");
         assert_sound(&store);
     }
 }

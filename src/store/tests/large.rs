@@ -106,14 +106,14 @@ fn walks_over_all_keys_release_the_lock() {
 #[test]
 fn a_checkpoint_restores_the_order_and_the_listing_of_many_keys() {
     let mut large = Large::new(false);
-    (0..KEYS / 3).for_each(|n| large.bench.index.lock().opened(large.keys[n * 7919 % KEYS], None, None));
+    (0..KEYS / 3).for_each(|n| large.bench.index.lock().opened(large.keys[n * 7919 % KEYS], None));
     let state = |store: &Store| {
         let top = store.tree.tenant_node(&tenant("large")).unwrap();
         let index = store.index.lock();
         let name = |slot| index.at(slot).name.clone();
         let order: Vec<_> = index.order.all().into_iter().map(|(slot, heat)| (name(slot), heat)).collect();
         let listing = index.dir(top).unwrap().children.behind(0).map(|(cookie, slot)| (cookie, name(slot)));
-        (order, listing.collect::<Vec<_>>(), index.usage)
+        (order, listing.collect::<Vec<_>>(), index.usage())
     };
     let before = state(&large.bench);
     large.bench.close_and_reopen();
@@ -187,7 +187,7 @@ fn keys_that_are_set_aside_and_evicted_and_their_ghosts_cost_no_long_hold() {
     }
     large.assert_short("evicting the keys that were set aside");
 
-    keys[KEYS / 2..].iter().for_each(|id| bench.index.lock().opened(*id, None, None));
+    keys[KEYS / 2..].iter().for_each(|id| bench.index.lock().opened(*id, None));
     for n in 0..KEYS {
         let id = large.add_to_default(&format!("{n}"));
         bench.index.lock().unlink_for_later(id, Timespec::default()).unwrap();
@@ -208,7 +208,7 @@ fn a_check_beside_changes_finds_only_what_is_wrong() {
         for (n, id) in (0..KEYS).map(|n| (n, keys[n * 7919 % KEYS])).take_while(|_| !checks.is_finished()) {
             match n % 4 {
                 0 => bench.index.lock().unlink(id, Timespec::default()).unwrap(),
-                1 => bench.index.lock().set_blocks(id, 16).unwrap(),
+                1 => bench.index.lock().set_record_blocks(id, 16).unwrap(),
                 2 => bench.index.lock().set_pinned(id, true).unwrap(),
                 _ => drop(large.add_to_default(&format!("{n}"))),
             }

@@ -721,7 +721,7 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
             bench.tenants.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
         }
         bench.evicting.evict_to_watermarks();
-        assert!(bench.index.lock().tenants.len() <= 3);
+        assert!(bench.index.lock().tenants().len() <= 3);
         bench.sound();
     }
 }

@@ -172,7 +172,7 @@ fn a_lease_that_no_removal_waits_for_is_found() {
         let tenant_epoch = store.records.tenant_epoch_of(default_dir(store)).unwrap();
         let tenant_epoch = tenant_epoch.with_fence(Fence::new(tenant_epoch.epoch));
         let number = tenant_epoch.number as usize;
-        store.index.lock().tenants[number].home = Arc::new(tenant_epoch);
+        store.index.lock().change_tenant(number as u32, |tenant| tenant.home = Arc::new(tenant_epoch));
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);

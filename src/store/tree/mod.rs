@@ -1,5 +1,5 @@
 //! `KeyTree` answers questions about keys, directories and tenants, and counts the references to their nodes. It owns
-//! no state, and changes no record.
+//! no state. It changes a record only to move an invalid one to the quarantine.
 
 pub(crate) mod entry_name;
 mod listing;

@@ -75,7 +75,7 @@ impl KeyTree {
                         () if is_closed_tenant => 1,
                         () => 2 + dir.subdirs,
                     };
-                    let attr = attr_of_dir(&dir.attr, node.blocks);
+                    let attr = attr_of_dir(&dir.attr, node.bytes() / 512);
                     return Ok(Some(NodeAttr { kind: RecordKind::Directory, attr, links }));
                 }
                 _ if !is_linked => return Ok(None),
@@ -119,13 +119,10 @@ impl KeyTree {
             return Ok(None);
         }
         let mut index = self.base.index.lock();
-        match index.linked(id) {
-            Ok(node) if node.blocks != attr.blocks => {
-                index.set_blocks(id, attr.blocks)?;
-                index.remeasure_later_if_overallocated(id, attr.size_bytes);
-            }
-            Ok(_) => {}
-            Err(_) => return Ok(None),
+        let Ok(before) = index.linked(id).map(|node| node.bytes()) else { return Ok(None) };
+        index.set_record_blocks(id, attr.blocks)?;
+        if index.counted_bytes(id) != before {
+            index.remeasure_later_if_overallocated(id, attr.size_bytes);
         }
         Ok(Some(NodeAttr { kind: place.kind, attr, links: 1 }))
     }
@@ -145,7 +142,7 @@ impl KeyTree {
         let is_alike =
             |next: &NodeId| index.at(next.slot()).kind == node.kind && !index.is_hidden_by_removal(*next);
         // Prefer the value that overwrote this one: clients see it as the same file, even if it has since been renamed.
-        let overwrite = index.overwritten.replacement_of(id).filter(|now| index.linked(*now).is_ok());
+        let overwrite = index.replacement_of(id).filter(|now| index.linked(*now).is_ok());
         overwrite.or_else(|| index.child(index.parent_of(node), &node.name)).filter(is_alike)
     }
 
@@ -153,10 +150,7 @@ impl KeyTree {
     /// none, or it is unlinked too.
     pub(crate) fn value_that_overwrote(&self, id: NodeId) -> Option<NodeId> {
         let index = self.base.index.lock();
-        index
-            .overwritten
-            .replacement_of(id)
-            .filter(|now| index.linked(*now).is_ok() && !index.is_hidden_by_removal(*now))
+        index.replacement_of(id).filter(|now| index.linked(*now).is_ok() && !index.is_hidden_by_removal(*now))
     }
 
     /// Returns whether a node is still in the index, because it has a name or is still referenced.
@@ -297,7 +291,7 @@ impl KeyTree {
     /// The directory node that holds a tenant's pathless keys, which no path can name.
     pub(crate) fn directory_for_non_path_keys(&self, tenant: &Tenant) -> Result<NodeId> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(self.base.index.lock().tenants[tenant_epoch.number as usize].unspelled)
+        Ok(self.base.index.lock().tenants()[tenant_epoch.number as usize].unspelled)
     }
 
     /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the directory that
@@ -327,12 +321,8 @@ impl KeyTree {
         loop {
             let mut index = self.base.index.lock();
             // Bypass the guard's `DerefMut`, which marks the index as changed: the audit alters nothing checked.
-            let (slots, sums) = index
-                .index
-                .as_deref_mut()
-                .expect("it is held")
-                .nodes
-                .recompute_totals_step(limits::NODES_VISITED_PER_LOCK);
+            let (slots, sums) =
+                index.index.as_deref_mut().expect("it is held").audit_step(limits::NODES_VISITED_PER_LOCK);
             slots.for_each(|slot| index.check_node(slot, &mut found));
             if let Some(sums) = sums {
                 index.check_totals(&sums, &mut found);
@@ -347,13 +337,14 @@ impl KeyTree {
     #[cfg(test)]
     pub(crate) fn corrupt_key_count_for_test(&self, tenant: crate::key::Tenant) {
         let mut index = self.base.index.lock();
-        let entry = index.tenants.iter_mut().find(|t| t.home.tenant == tenant);
-        entry.expect("the tenant is there").usage.keys += 1;
+        let entry = index.tenants().iter().find(|t| t.home.tenant == tenant);
+        let number = entry.expect("the tenant is there").home.number;
+        index.change_tenant(number, |entry| entry.usage.keys += 1);
         index.changed = false;
     }
 
     pub(crate) fn key_count(&self) -> u64 {
-        self.base.index.lock().usage.keys
+        self.base.index.lock().usage().keys
     }
 
     /// Counts a node's file as open until the returned guard is dropped.

@@ -33,7 +33,7 @@ impl KeyTree {
     pub(crate) fn tenants_open_to(&self, who: &Credentials) -> BTreeSet<Tenant> {
         let index = self.base.index.lock();
         index
-            .tenants
+            .tenants()
             .iter()
             .filter(|t| t.live && may_enter(&index, t.node, who))
             .map(|t| t.home.tenant.clone())
@@ -66,16 +66,14 @@ impl KeyTree {
     /// The directory node of a tenant.
     pub(crate) fn tenant_node(&self, tenant: &Tenant) -> Result<NodeId> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(self.base.index.lock().tenants[tenant_epoch.number as usize].node)
+        Ok(self.base.index.lock().tenants()[tenant_epoch.number as usize].node)
     }
 
     /// Finds the tenant whose directory node has this slot of the index.
     pub(crate) fn tenant_of_directory_slot(&self, slot: u32) -> Result<Tenant> {
         let index = self.base.index.lock();
-        let number = index.nodes.get(slot as usize).map(|node| node.tenant as usize);
-        let entry = number.and_then(|number| index.tenants.get(number));
-        entry
-            .filter(|t| t.live && t.node.slot() == slot)
+        index
+            .tenant_with_directory_at(slot)
             .map(|t| t.home.tenant.clone())
             .ok_or_else(|| Error::new(Kind::NotFound, "no such tenant any more"))
     }
@@ -88,6 +86,6 @@ impl KeyTree {
     /// A tenant's own limits.
     pub(crate) fn tenant_limits(&self, tenant: &Tenant) -> Result<TenantLimits> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(TenantLimits::of(&self.base.index.lock().tenants[tenant_epoch.number as usize]))
+        Ok(TenantLimits::of(&self.base.index.lock().tenants()[tenant_epoch.number as usize]))
     }
 }

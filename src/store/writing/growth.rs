@@ -48,7 +48,7 @@ impl ValueWriter {
             // A node that is gone will not be published, and needs no space for metadata.
             let Ok(node) = index.get(id) else { return Ok(()) };
             let Ok(key) = index.key_of(id.slot()) else { return Ok(()) };
-            (Arc::clone(&index.tenants[node.tenant as usize].home), key)
+            (Arc::clone(&index.tenants()[node.tenant as usize].home), key)
         };
         let record = Record { checksum: Some(0), ..tenant_epoch.new_record_metadata(RecordKind::File, key) };
         match self.base.disk.write_attribute(file, record::XATTR, &record.encode()?, XattrMode::Create) {

@@ -149,9 +149,9 @@ impl World<'_> {
             let attached = index
                 .linked_slots()
                 .filter(|&s| index.at(s).tenant == number && index.is_served_from_legacy_dir(index.id_of(s)));
-            let attached_bytes = attached.map(|s| index.at(s).blocks * 512).sum::<u64>()
+            let attached_bytes = attached.map(|s| index.at(s).bytes()).sum::<u64>()
                 + index.attached.outdated_file_bytes(number);
-            let entry = &index.tenants[number as usize];
+            let entry = &index.tenants()[number as usize];
             Some((
                 name,
                 Account {
@@ -191,7 +191,7 @@ impl World<'_> {
             .store()
             .index
             .lock()
-            .tenants
+            .tenants()
             .iter()
             .filter_map(|t| t.home.relocation.record_moves_left())
             .sum();
@@ -216,7 +216,7 @@ impl World<'_> {
         self.is_full
             || matches!(op, Op::Evict { .. })
             || self.is_squeezed
-            || self.store().index.lock().unlinked_bytes > STORE_QUOTA_BYTES
+            || self.store().index.lock().unlinked_bytes() > STORE_QUOTA_BYTES
             || used + needs + if self.is_under_pressure { written } else { 0 } > low(STORE_QUOTA_BYTES)
             || self.binding.counts_keys() && self.binding_use().1 + WRITERS as u64 + 2 > low(MOST_KEYS)
             || self.binding.counts_keys() && self.tenant_of(op).is_some_and(has_many_empty_keys)
@@ -582,7 +582,7 @@ impl World<'_> {
             let writers = self.writers.iter().flatten().count();
             let values = staged.iter().filter(|name| !name.starts_with("ready.")).count();
             require!(values <= writers, "staging is not emptied: {staged:?}");
-            require!(store.index.lock().reserved_bytes == 0, "room stays reserved");
+            require!(store.index.lock().reserved().bytes == 0, "room stays reserved");
         }
         if matches!(outcome.op, Op::Background)
             && self.writers.iter().all(Option::is_none)
@@ -688,7 +688,7 @@ impl World<'_> {
         let read_bytes = || {
             let index = self.store().index.lock();
             index
-                .tenants
+                .tenants()
                 .iter()
                 .map(|t| index.traffic.traffic_of_tenant(t.home.number).read_bytes)
                 .sum::<u64>()

@@ -74,7 +74,7 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
             }
             let taken = {
                 let index = store.index.lock();
-                index.tenant_of(flooder).unwrap().charged_bytes() + index.unlinked_bytes
+                index.tenant_of(flooder).unwrap().charged_bytes() + index.unlinked_bytes()
             };
             assert!(taken <= quota_bytes + 2 * VALUE.len() as u64, "{what}, {evict:?}: {taken}");
             drop(held);

@@ -184,11 +184,12 @@ impl World<'_> {
         let retained = self.retained(None);
         let own_retained = self.retained(Some(path.tenant));
         let index = self.store().index.lock();
-        let Some(own) = index.tenants.iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant) else {
+        let Some(own) = index.tenants().iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant)
+        else {
             return Ok(());
         };
         // Count all directories' bytes as needed, since a put cannot rely on directories becoming empty and being deleted.
-        let directories: u64 = index.directories.values().map(|tally| tally.bytes).sum();
+        let directories: u64 = index.directories().values().map(|tally| tally.bytes).sum();
         let needs = length
             + seen.value(path).map_or(0, |old| old.bytes.len() as u64)
             + 4 * GRANT_BLOCK_BYTES
@@ -275,7 +276,7 @@ impl World<'_> {
                 .store()
                 .index
                 .lock()
-                .directories
+                .directories()
                 .get(&number)
                 .map_or(0, |tally| tally.empty_directory_count(DirectoryStorageCost::Block) as u64);
             let is_full = !self.binding.counts_keys()

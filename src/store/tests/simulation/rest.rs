@@ -60,12 +60,12 @@ impl World<'_> {
         let written_bytes = written_bytes_at_rest(store);
         let index = store.index.lock();
         let left = [
-            ("reserved bytes", index.reserved_bytes),
-            ("reserved keys", index.reserved_keys),
+            ("reserved bytes", index.reserved().bytes),
+            ("reserved keys", index.reserved().keys),
             ("bytes of waiting puts", index.waiting.total_usage_to_add(None).bytes),
             ("granted bytes", index.usage_promised_to_open_files().bytes),
-            ("removed bytes", index.hidden.bytes),
-            ("bytes of deleted files", index.unlinked_bytes),
+            ("removed bytes", index.hidden().bytes),
+            ("bytes of deleted files", index.unlinked_bytes()),
             ("bytes being written", written_bytes),
         ];
         for (what, count) in left {

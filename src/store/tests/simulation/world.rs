@@ -437,7 +437,7 @@ impl<'a> World<'a> {
         self.store()
             .index
             .lock()
-            .tenants
+            .tenants()
             .iter()
             .any(|entry| entry.home.relocation.has_unfinished_directory_rename())
     }
