@@ -25,6 +25,22 @@ pub const DEFAULT_TENANT: &str = "default";
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tenant(Arc<str>);
 
+/// A tenant's place in the tables of one daemon. Another tenant can get it once this one is deleted.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
+pub struct TenantNumber(pub u32);
+
+impl TenantNumber {
+    /// The number of what belongs to no tenant, such as the root.
+    pub const NONE: TenantNumber = TenantNumber(u32::MAX);
+
+    /// The position in a list of tenants.
+    pub fn index(self) -> usize {
+        self.0 as usize
+    }
+}
+
 impl Tenant {
     /// Parses a tenant name; anything outside the alphabet is [`Kind::Invalid`].
     pub fn new(name: &[u8]) -> Result<Self> {

@@ -211,7 +211,7 @@ mod tests {
             _alive: Arc<()>,
         }
         impl crate::workers::request::Request for Timed {
-            fn tenant(&self) -> Option<u32> {
+            fn tenant(&self) -> Option<crate::key::TenantNumber> {
                 None
             }
         }

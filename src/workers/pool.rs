@@ -9,6 +9,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::shares::FairJobSlots;
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::sync::spawn;
 
 /// How long a thread waits for another job before it ends.
@@ -70,7 +71,7 @@ tables!(PoolState { waiting, shares, unfinished, idle });
 struct QueuedJob {
     number: u64,
     work: PoolJobKind,
-    tenant: Option<u32>,
+    tenant: Option<TenantNumber>,
     job: Job,
 }
 
@@ -123,7 +124,7 @@ impl Pool {
     /// Runs a job within its tenant's share of the threads.
     pub(crate) fn run_for_tenant(
         &self,
-        tenant: Option<u32>,
+        tenant: Option<TenantNumber>,
         work: PoolJobKind,
         job: impl FnOnce() + Send + 'static,
     ) {
@@ -292,16 +293,16 @@ mod tests {
             let tell = tell.clone();
             pool.run_for_tenant(Some(tenant), work, move || tell.send(name).unwrap());
         };
-        pool.run_for_tenant(Some(1), PoolJobKind::Change, move || _ = gate.recv());
-        run(1, PoolJobKind::Change, "second");
-        run(1, PoolJobKind::Change, "third");
+        pool.run_for_tenant(Some(TenantNumber(1)), PoolJobKind::Change, move || _ = gate.recv());
+        run(TenantNumber(1), PoolJobKind::Change, "second");
+        run(TenantNumber(1), PoolJobKind::Change, "third");
         for (tenant, work) in [
             (2, PoolJobKind::Change),
             (1, PoolJobKind::Load),
             (1, PoolJobKind::Lookup),
             (1, PoolJobKind::Name),
         ] {
-            run(tenant, work, "other");
+            run(TenantNumber(tenant), work, "other");
             assert_eq!(told.recv_timeout(LONG), Ok("other"));
         }
         drop(open);

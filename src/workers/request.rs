@@ -1,12 +1,13 @@
 //! Follows a FUSE request across threads. The request is dropped when the last job that may answer it has ended.
 
+use crate::key::TenantNumber;
 use std::cell::RefCell;
 use std::sync::Arc;
 
 /// A request that is not answered yet.
 pub(crate) trait Request: Send + Sync {
     /// The tenant whose share of the threads this request's jobs use.
-    fn tenant(&self) -> Option<u32>;
+    fn tenant(&self) -> Option<TenantNumber>;
 }
 
 thread_local! {
@@ -29,7 +30,7 @@ impl RequestContext {
         RequestContext(CURRENT.with_borrow(Clone::clone))
     }
 
-    pub(super) fn tenant(&self) -> Option<u32> {
+    pub(super) fn tenant(&self) -> Option<TenantNumber> {
         self.0.as_ref()?.tenant()
     }
 

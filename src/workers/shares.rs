@@ -4,6 +4,7 @@
 //! that waits for the disk cannot be taken back, so twice that many slots exist, for tenants that come later. A tenant gets
 //! another slot while it has fewer than are free. Busy tenants thus end with equal shares, and leave one share free.
 
+use crate::key::TenantNumber;
 use std::collections::{BTreeMap, VecDeque};
 
 /// A tenant may use one transfer buffer for each so many bytes of the daemon's memory limit.
@@ -44,7 +45,7 @@ pub(super) struct FairJobSlots<Job> {
     depth: usize,
     taken: usize,
     arrivals: u64,
-    tenants: BTreeMap<Option<u32>, TenantJobSlots<Job>>,
+    tenants: BTreeMap<Option<TenantNumber>, TenantJobSlots<Job>>,
 }
 
 struct TenantJobSlots<Job> {
@@ -63,7 +64,7 @@ impl<Job> FairJobSlots<Job> {
     }
 
     /// Returns the job if it gets a slot to run now, and otherwise queues it.
-    pub(super) fn admit_or_queue(&mut self, tenant: Option<u32>, job: Job) -> Option<Job> {
+    pub(super) fn admit_or_queue(&mut self, tenant: Option<TenantNumber>, job: Job) -> Option<Job> {
         let share =
             self.tenants.entry(tenant).or_insert_with(|| TenantJobSlots { taken: 0, held: VecDeque::new() });
         if !may_tenant_take_slot(self.depth, share.taken, self.taken) {
@@ -77,7 +78,7 @@ impl<Job> FairJobSlots<Job> {
     }
 
     /// Frees a tenant's slot. Returns the job that gets it: the oldest queued job of the tenant with the fewest slots.
-    pub(super) fn release_and_admit_next(&mut self, tenant: Option<u32>) -> Option<Job> {
+    pub(super) fn release_and_admit_next(&mut self, tenant: Option<TenantNumber>) -> Option<Job> {
         let share = self.tenants.get_mut(&tenant)?;
         share.taken -= 1;
         self.taken -= 1;
@@ -122,7 +123,8 @@ mod tests {
         let places =
             |running: &VecDeque<u32>| [0, 1, 2].map(|n| running.iter().filter(|it| **it == n).count());
         for tenant in 0..3 {
-            running.extend((0..100).filter_map(|_| shares.admit_or_queue(Some(tenant), tenant)));
+            running
+                .extend((0..100).filter_map(|_| shares.admit_or_queue(Some(TenantNumber(tenant)), tenant)));
         }
         assert_eq!(places(&running), [12, 6, 3]);
         for ended in 0..300 {
@@ -130,7 +132,7 @@ mod tests {
                 assert_eq!(places(&running), [6, 6, 6]);
             }
             let tenant = running.pop_front().unwrap();
-            running.extend(shares.release_and_admit_next(Some(tenant)));
+            running.extend(shares.release_and_admit_next(Some(TenantNumber(tenant))));
             assert!(may_tenant_take_slot(12, 0, shares.taken_slot_count()));
         }
         assert!(running.is_empty() && shares.tenants.is_empty());

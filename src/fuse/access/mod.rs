@@ -18,6 +18,7 @@ use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::shared::Shared;
 use crate::key::Tenant;
+use crate::key::TenantNumber;
 use crate::store::Store;
 
 /// Resolves the names in a request, and checks whether the caller may use them.
@@ -45,7 +46,7 @@ impl AccessControl {
     }
 
     /// The number of the tenant whose keys an inode belongs to.
-    pub(super) fn tenant_number(&self, ino: INodeNo) -> Option<u32> {
+    pub(super) fn tenant_number(&self, ino: INodeNo) -> Option<TenantNumber> {
         let node = match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Virtual(dir) if dir.is_by_key_directory() => {
                 self.directory_of_keys_without_path(dir).ok()?

@@ -33,6 +33,7 @@ use crate::fuse::open_files::parts::{
     TenantReadAheadLimits, VersionedReadStream, overlap,
 };
 use crate::fuse::open_files::table::{Handle, OpenInode};
+use crate::key::TenantNumber;
 use crate::os::{self, Attr, Timespec, direct};
 use crate::workers::pool::PoolJobKind;
 
@@ -139,7 +140,7 @@ impl FileIo {
         (shows_next_write && self.has_no_writers(handle)).then_some(reader)
     }
 
-    fn read_ahead_limits_of(&self, tenant: u32) -> TenantReadAheadLimits {
+    fn read_ahead_limits_of(&self, tenant: TenantNumber) -> TenantReadAheadLimits {
         let has_neighbour = self.shared.opens.activity.is_other_tenant_active(tenant, Instant::now());
         TenantReadAheadLimits { depth: self.shared.workers.tenant_concurrency().buffers, has_neighbour }
     }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::invalidate::{Invalidation, Invalidator};
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::os::device::Number;
 use crate::workers::pool::Pool;
 
@@ -22,7 +23,7 @@ const MAX_INVALIDATION_THREADS: usize = 32;
 const MAX_ENTRIES_PER_BATCH: usize = 16;
 
 /// Identifies an invalidation queue by its tenant's number. `None` is the queue for inodes of no tenant.
-pub(super) type TenantQueueId = Option<u32>;
+pub(super) type TenantQueueId = Option<TenantNumber>;
 
 pub(super) struct TenantInvalidationQueues {
     /// Each tenant's queued invalidations. A queue is in this map while a thread drains it, or is about to.
@@ -169,7 +170,7 @@ mod tests {
         })
         .unwrap();
         for (tenant, ino) in [(7, 1), (7, 2), (8, 3)] {
-            queue.push(Some(tenant), Invalidation::Inode { ino: INodeNo(ino) });
+            queue.push(Some(TenantNumber(tenant)), Invalidation::Inode { ino: INodeNo(ino) });
         }
         let (tell, settled) = mpsc::channel();
         queue.push(None, Invalidation::Settled { _tell: tell });

@@ -24,6 +24,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::reply::Answer;
+use crate::key::TenantNumber;
 use crate::os::lending::{self, IdmapUserNamespace};
 use crate::os::{Handles, process};
 use crate::store::refused_loans::FdPassingRefusalReason;
@@ -44,7 +45,7 @@ pub(super) struct DescriptorPassingSockets {
     /// Opens records through the private read-only mount for clients' descriptors. Set only if clients may get descriptors.
     handles: OnceLock<Arc<Handles>>,
     /// Each socket's tenant and setup stage, by the channel's number.
-    all: Mutex<HashMap<u64, (u32, ClientSocketSetupStage)>>,
+    all: Mutex<HashMap<u64, (TenantNumber, ClientSocketSetupStage)>>,
     /// Makes counting a socket's unread descriptors and sending more one atomic step. Lock it before `all`.
     sending: Mutex<()>,
 }
@@ -134,7 +135,7 @@ impl DescriptorPassingSockets {
     }
 
     /// Picks a random number for a client's new socket, unless the tenant or the daemon has too many sockets.
-    fn reserve_channel_number(&self, tenant: u32) -> Result<u64> {
+    fn reserve_channel_number(&self, tenant: TenantNumber) -> Result<u64> {
         let mut all = self.all.lock();
         all.retain(
             |_, (_, stage)| !matches!(stage, ClientSocketSetupStage::Open(channel) if channel.is_closed()),

@@ -11,6 +11,7 @@ use fuser::{INodeNo, KernelConfig};
 use super::fs::Fs;
 use crate::control::request_times::FuseOperation;
 use crate::fuse::access::AccessControl;
+use crate::key::TenantNumber;
 use crate::workers::request::{CurrentRequestGuard, Request, RequestContext};
 
 /// What the event loops call. `dispatch.rs` has its handlers.
@@ -27,12 +28,12 @@ pub(super) struct RequestGuard<'a> {
 struct TimedRequest<Stopwatch> {
     access: Weak<AccessControl>,
     ino: INodeNo,
-    tenant: OnceLock<Option<u32>>,
+    tenant: OnceLock<Option<TenantNumber>>,
     _stopwatch: Stopwatch,
 }
 
 impl<Stopwatch: Send + Sync> Request for TimedRequest<Stopwatch> {
-    fn tenant(&self) -> Option<u32> {
+    fn tenant(&self) -> Option<TenantNumber> {
         *self.tenant.get_or_init(|| self.access.upgrade()?.tenant_number(self.ino))
     }
 }

@@ -1,5 +1,6 @@
 //! Tracks whether another tenant is using the mount, which limits how far a tenant reads ahead.
 
+use crate::key::TenantNumber;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -9,7 +10,7 @@ const TENANT_ACTIVE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
 struct TenantLastUse {
-    tenant: u32,
+    tenant: TenantNumber,
     at: Instant,
 }
 
@@ -18,7 +19,7 @@ struct TenantLastUse {
 pub(in crate::fuse) struct RecentTenantActivity(Mutex<[Option<TenantLastUse>; 2]>);
 
 impl RecentTenantActivity {
-    pub(in crate::fuse) fn record_tenant_use(&self, tenant: u32, now: Instant) {
+    pub(in crate::fuse) fn record_tenant_use(&self, tenant: TenantNumber, now: Instant) {
         let [latest, other] = &mut *self.0.lock();
         let before = latest.replace(TenantLastUse { tenant, at: now });
         if before.is_some_and(|before| before.tenant != tenant) {
@@ -26,7 +27,7 @@ impl RecentTenantActivity {
         }
     }
 
-    pub(crate) fn is_other_tenant_active(&self, tenant: u32, now: Instant) -> bool {
+    pub(crate) fn is_other_tenant_active(&self, tenant: TenantNumber, now: Instant) -> bool {
         self.0.lock().iter().flatten().any(|it| it.tenant != tenant && now < it.at + TENANT_ACTIVE_PERIOD)
     }
 }
@@ -39,14 +40,19 @@ mod tests {
     fn a_neighbour_counts_for_a_while_however_busy_the_tenant_is() {
         let activity = RecentTenantActivity::default();
         let begun = Instant::now();
-        activity.record_tenant_use(1, begun);
-        assert_eq!([1, 2].map(|tenant| activity.is_other_tenant_active(tenant, begun)), [false, true]);
-        for _ in 0..3 {
-            activity.record_tenant_use(2, begun + TENANT_ACTIVE_PERIOD / 2);
-        }
-        assert!(activity.is_other_tenant_active(2, begun + TENANT_ACTIVE_PERIOD / 2));
+        activity.record_tenant_use(TenantNumber(1), begun);
         assert_eq!(
-            [1, 2].map(|tenant| activity.is_other_tenant_active(tenant, begun + TENANT_ACTIVE_PERIOD)),
+            [1, 2].map(|tenant| activity.is_other_tenant_active(TenantNumber(tenant), begun)),
+            [false, true]
+        );
+        for _ in 0..3 {
+            activity.record_tenant_use(TenantNumber(2), begun + TENANT_ACTIVE_PERIOD / 2);
+        }
+        assert!(activity.is_other_tenant_active(TenantNumber(2), begun + TENANT_ACTIVE_PERIOD / 2));
+        assert_eq!(
+            [1, 2]
+                .map(|tenant| activity
+                    .is_other_tenant_active(TenantNumber(tenant), begun + TENANT_ACTIVE_PERIOD)),
             [true, false]
         );
     }

@@ -4,6 +4,7 @@
 //! those reads one after another. So the first read makes the daemon read the batch's later files (`file_io/read_ahead.rs`).
 //! An open alone reads nothing.
 
+use crate::key::TenantNumber;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 /// An O_DIRECT file among those that one thread has opened in a row. The order is by tenant, thread and time of opening.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ReadAheadBatchMember {
-    pub(super) tenant: u32,
+    pub(super) tenant: TenantNumber,
     pub(super) thread: u32,
     /// The handle's number, which rises with each open.
     pub(crate) handle: u64,

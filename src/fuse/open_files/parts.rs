@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::key::TenantNumber;
 use crate::os::Timespec;
 use crate::os::direct::AlignedBuffer;
 use crate::store::NodeId;
@@ -36,7 +37,7 @@ pub(crate) enum ReadStreamId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct VersionedReadStream {
     pub(crate) stream: ReadStreamId,
-    pub(crate) tenant: u32,
+    pub(crate) tenant: TenantNumber,
     pub(crate) size_bytes: u64,
     pub(crate) ctime: Timespec,
     pub(crate) mtime: Timespec,
@@ -210,7 +211,7 @@ mod tests {
     const DEPTH: TenantReadAheadLimits = TenantReadAheadLimits { depth: 8, has_neighbour: false };
     const FIRST: Range<u64> = 0..READ_AHEAD_PART_BYTES - 1;
 
-    fn reader(tenant: u32, handle: u64) -> VersionedReadStream {
+    fn reader(tenant: TenantNumber, handle: u64) -> VersionedReadStream {
         VersionedReadStream {
             stream: ReadStreamId::Direct(handle),
             tenant,
@@ -229,7 +230,7 @@ mod tests {
     fn each_part_of_a_value_is_read_ahead_once() {
         for step in [READ_AHEAD_PART_BYTES, READ_AHEAD_PART_BYTES / 8, READ_AHEAD_PART_BYTES - 512] {
             let parts = ReadAheadParts::default();
-            let reader = reader(1, 1);
+            let reader = reader(TenantNumber(1), 1);
             let now = Instant::now();
             let mut ahead = Vec::new();
             for start in (0..reader.size_bytes).step_by(step as usize) {
@@ -247,8 +248,14 @@ mod tests {
     fn each_reader_of_a_tenant_has_its_own_parts() {
         let parts = ReadAheadParts::default();
         let allowed = TenantReadAheadLimits { depth: 20, ..DEPTH };
-        let claim =
-            |handle| count(parts.find_or_add_for_request(reader(1, handle), &FIRST, allowed, Instant::now()));
+        let claim = |handle| {
+            count(parts.find_or_add_for_request(
+                reader(TenantNumber(1), handle),
+                &FIRST,
+                allowed,
+                Instant::now(),
+            ))
+        };
         assert_eq!([1, 2, 3, 4].map(claim), [8, 8, 4, 0]);
     }
 
@@ -257,12 +264,16 @@ mod tests {
         let now = Instant::now();
         let allowed = TenantReadAheadLimits { depth: 64, has_neighbour: true };
         let parts = ReadAheadParts::default();
-        let claim = |handle| count(parts.find_or_add_for_request(reader(1, handle), &FIRST, allowed, now));
+        let claim = |handle| {
+            count(parts.find_or_add_for_request(reader(TenantNumber(1), handle), &FIRST, allowed, now))
+        };
         assert_eq!([1, 2, 3].map(claim), [8, 1, 1]);
 
         let parts = ReadAheadParts::default();
-        let small =
-            |handle| VersionedReadStream { size_bytes: READ_AHEAD_PART_BYTES / 4, ..reader(1, handle) };
+        let small = |handle| VersionedReadStream {
+            size_bytes: READ_AHEAD_PART_BYTES / 4,
+            ..reader(TenantNumber(1), handle)
+        };
         assert_eq!(
             (0..64).map_while(|handle| parts.add_parts_for_whole_value(small(handle), allowed, now)).count(),
             32
@@ -273,7 +284,10 @@ mod tests {
     fn a_value_of_a_batch_gets_all_its_parts_or_none() {
         let parts = ReadAheadParts::default();
         let claim = |(handle, mib): (u64, u64)| {
-            let reader = VersionedReadStream { size_bytes: mib * READ_AHEAD_PART_BYTES, ..reader(1, handle) };
+            let reader = VersionedReadStream {
+                size_bytes: mib * READ_AHEAD_PART_BYTES,
+                ..reader(TenantNumber(1), handle)
+            };
             parts.add_parts_for_whole_value(reader, DEPTH, Instant::now()).map(|added| added.len())
         };
         assert_eq!([(1, 5), (1, 5), (2, 4), (3, 3)].map(claim), [Some(5), Some(0), None, Some(3)]);
@@ -290,19 +304,25 @@ mod tests {
                 })
                 .sum()
         };
-        assert_eq!([1, 2, 3, 4, 5, 6].map(taken_by), [8, 4, 2, 1, 1, 0]);
+        assert_eq!([1, 2, 3, 4, 5, 6].map(TenantNumber).map(taken_by), [8, 4, 2, 1, 1, 0]);
     }
 
     #[test]
     fn a_reader_that_closes_or_pauses_gives_up_the_parts_that_no_thread_has() {
         let parts = ReadAheadParts::default();
         let now = Instant::now();
-        let _being_read = parts.find_or_add_for_request(reader(1, 1), &FIRST, DEPTH, now).needed;
+        let _being_read =
+            parts.find_or_add_for_request(reader(TenantNumber(1), 1), &FIRST, DEPTH, now).needed;
         parts.release(ReadStreamId::Direct(1));
-        assert_eq!(count(parts.find_or_add_for_request(reader(1, 2), &FIRST, DEPTH, now)), 7);
-        assert_eq!(count(parts.find_or_add_for_request(reader(1, 3), &FIRST, DEPTH, now)), 0);
+        assert_eq!(count(parts.find_or_add_for_request(reader(TenantNumber(1), 2), &FIRST, DEPTH, now)), 7);
+        assert_eq!(count(parts.find_or_add_for_request(reader(TenantNumber(1), 3), &FIRST, DEPTH, now)), 0);
         assert_eq!(
-            count(parts.find_or_add_for_request(reader(1, 4), &FIRST, DEPTH, now + IDLE_READ_AHEAD_LIFETIME)),
+            count(parts.find_or_add_for_request(
+                reader(TenantNumber(1), 4),
+                &FIRST,
+                DEPTH,
+                now + IDLE_READ_AHEAD_LIFETIME
+            )),
             7
         );
     }

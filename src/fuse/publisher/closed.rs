@@ -15,6 +15,7 @@ use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::state::{SizeAndMtimeSample, WriteEvent, WriteState, WrittenInode};
+use crate::key::TenantNumber;
 use crate::os::Attr;
 use crate::store::NodeId;
 use crate::sync::Mutex;
@@ -188,7 +189,7 @@ impl ValuePublisher {
         });
     }
 
-    fn tenant_of_inode(&self, ino: INodeNo) -> Option<u32> {
+    fn tenant_of_inode(&self, ino: INodeNo) -> Option<TenantNumber> {
         let id = match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => id,
             NodeOrVirtualInode::Virtual(v) => self.store.tree.tenant_node_in_slot(v.scope).ok()?,

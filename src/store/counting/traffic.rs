@@ -9,6 +9,7 @@ use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 
 use super::refused_loans::{FdPassingRefusalCounts, FdPassingRefusalReason};
+use crate::key::TenantNumber;
 use crate::os::Timespec;
 use crate::store::evict::Slot;
 use crate::tables::SparseArray;
@@ -84,7 +85,7 @@ pub(crate) struct TenantTraffic {
 /// The traffic of all tenants, and which values have had no hit yet.
 #[derive(Debug, Default)]
 pub(in crate::store) struct TrafficByTenant {
-    by_tenant_number: HashMap<u32, TenantTraffic>,
+    by_tenant_number: HashMap<TenantNumber, TenantTraffic>,
     /// A bit for each slot of the index, set from a value's publication until its first hit. The bit is clear for
     /// values that existed before the daemon started.
     unread: SparseArray<u64>,
@@ -94,42 +95,46 @@ tables!(TrafficByTenant { by_tenant_number, unread });
 
 impl TrafficByTenant {
     /// The traffic of the tenant with this number.
-    pub(in crate::store) fn traffic_of_tenant(&self, tenant: u32) -> TenantTraffic {
+    pub(in crate::store) fn traffic_of_tenant(&self, tenant: TenantNumber) -> TenantTraffic {
         self.by_tenant_number.get(&tenant).copied().unwrap_or_default()
     }
 
     /// Continues from the traffic that an earlier daemon has counted.
-    pub(in crate::store) fn restore(&mut self, tenant: u32, traffic: TenantTraffic) {
+    pub(in crate::store) fn restore(&mut self, tenant: TenantNumber, traffic: TenantTraffic) {
         self.by_tenant_number.insert(tenant, traffic);
     }
 
     /// Drops the counts of a tenant that is gone.
-    pub(in crate::store) fn forget_tenant(&mut self, tenant: u32) {
+    pub(in crate::store) fn forget_tenant(&mut self, tenant: TenantNumber) {
         self.by_tenant_number.remove(&tenant);
     }
 
     /// Counts the publication of a value, which is unread from now on.
-    pub(in crate::store) fn count_put(&mut self, tenant: u32, slot: Slot, size_bytes: u64) {
+    pub(in crate::store) fn count_put(&mut self, tenant: TenantNumber, slot: Slot, size_bytes: u64) {
         self.count_written(tenant, size_bytes);
         let (word, bit) = unread_word_and_mask(slot);
         *self.unread.get_mut_or_default(word) |= bit;
     }
 
-    pub(in crate::store) fn count_refused_retention(&mut self, tenant: u32) {
+    pub(in crate::store) fn count_refused_retention(&mut self, tenant: TenantNumber) {
         self.by_tenant_number.entry(tenant).or_default().refused_retentions += 1;
     }
 
-    pub(in crate::store) fn count_refused_fd_passing(&mut self, tenant: u32, why: FdPassingRefusalReason) {
+    pub(in crate::store) fn count_refused_fd_passing(
+        &mut self,
+        tenant: TenantNumber,
+        why: FdPassingRefusalReason,
+    ) {
         self.by_tenant_number.entry(tenant).or_default().refused_loans.count(why);
     }
 
-    pub(in crate::store) fn count_written(&mut self, tenant: u32, bytes: u64) {
+    pub(in crate::store) fn count_written(&mut self, tenant: TenantNumber, bytes: u64) {
         let traffic = self.by_tenant_number.entry(tenant).or_default();
         traffic.written_bytes = traffic.written_bytes.saturating_add(bytes);
     }
 
     /// Adds `size_bytes` to the tenant's bytes read, and marks the value in `slot` as having been read.
-    pub(in crate::store) fn count_read(&mut self, tenant: u32, slot: Slot, size_bytes: u64) {
+    pub(in crate::store) fn count_read(&mut self, tenant: TenantNumber, slot: Slot, size_bytes: u64) {
         self.clear_unread(slot);
         let traffic = self.by_tenant_number.entry(tenant).or_default();
         traffic.read_bytes = traffic.read_bytes.saturating_add(size_bytes);
@@ -138,7 +143,7 @@ impl TrafficByTenant {
     /// Counts the eviction of a value. If `modified` is `None`, the value is left out of the histogram of ages.
     pub(in crate::store) fn count_eviction(
         &mut self,
-        tenant: u32,
+        tenant: TenantNumber,
         slot: Slot,
         allocated_bytes: u64,
         modified: Option<Timespec>,

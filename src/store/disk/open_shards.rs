@@ -12,6 +12,7 @@ use hashbrown::HashMap;
 use super::Disk;
 use crate::config::limits;
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::key::{Digest, Epoch};
 use crate::os::Dir;
 use crate::os::process::descriptor_limit;
@@ -21,7 +22,7 @@ use crate::sync::Mutex;
 /// Identifies a shard directory among those of all tenants and epochs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(in crate::store) struct ShardId {
-    tenant: u32,
+    tenant: TenantNumber,
     epoch: Epoch,
     shard: u16,
 }
@@ -128,7 +129,7 @@ mod tests {
         let since = Instant::now();
         let shards =
             OpenShardDirCache(Mutex::new(Some(CachedShards { dirs: HashMap::new(), most: 2, since })));
-        let id = |shard| ShardId { tenant: 0, epoch: Epoch(0), shard };
+        let id = |shard| ShardId { tenant: TenantNumber(0), epoch: Epoch(0), shard };
         let open = || [0, 1, 2].map(|n| shards.get(id(n)).unwrap().is_some());
         for n in 0..3 {
             shards.insert_if_room(id(n), top.ensure_dir(n.to_string(), 0o700).unwrap());

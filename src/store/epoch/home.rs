@@ -8,6 +8,7 @@ use super::fence::Fence;
 use super::relocation::Relocation;
 use crate::format::layout::Shards;
 use crate::format::record::Record;
+use crate::key::TenantNumber;
 use crate::key::{Epoch, Key, RecordKind, Tenant};
 use crate::os::{Below, Dir};
 use crate::store::counters::Counters;
@@ -20,7 +21,7 @@ pub struct TenantEpoch {
     /// The tenant's name.
     pub tenant: Tenant,
     /// The tenant's position in `Index::tenants`.
-    pub number: u32,
+    pub number: TenantNumber,
     /// The tenant's epoch that this describes. It is the name of the directory `dir`.
     pub epoch: Epoch,
     /// The tenant's directory in the store, `data/t/<tenant>`.
@@ -46,7 +47,7 @@ impl TenantEpoch {
     pub(in crate::store) fn new(
         tenants: &Arc<Dir>,
         tenant: Tenant,
-        number: u32,
+        number: TenantNumber,
         epoch: Epoch,
         shards: Shards,
         fence: Arc<Fence>,
@@ -65,7 +66,7 @@ impl TenantEpoch {
     fn in_tenant_dir(
         top: Below,
         tenant: Tenant,
-        number: u32,
+        number: TenantNumber,
         epoch: Epoch,
         shards: Shards,
         fence: Arc<Fence>,

@@ -5,6 +5,7 @@
 //! types do no I/O, and the index lock guards them. `docs/capacity.md` describes the policies.
 
 use crate::config::{EvictOptions, PolicyName};
+use crate::key::TenantNumber;
 #[cfg(feature = "failpoints")]
 use crate::tables::census;
 
@@ -32,7 +33,7 @@ pub use runs::{Opener, Use};
 pub type Slot = u32;
 
 /// The tenant whose keys a search for an eviction victim considers, by its number, or `None` for all tenants.
-pub type SearchScope = Option<u32>;
+pub type SearchScope = Option<TenantNumber>;
 
 /// The caller's answer when a victim search proposes a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

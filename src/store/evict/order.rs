@@ -12,6 +12,7 @@ use super::protected_keys::ReserveProtectedKeys;
 use super::runs::{KeyAccess, KeySequencesByProcess, TenantNumberAndSize, Use};
 use super::young::{EvictLastReason, RecentlyClosedKeys};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
+use crate::key::TenantNumber;
 
 /// The eviction order of every linked value and symlink.
 pub struct Order {
@@ -47,7 +48,7 @@ impl Order {
     }
 
     /// Describes tenant `number` as if it owned every key of the store, for callers that do not know its key count.
-    fn tenant_sized_as_whole_store(&self, number: u32) -> TenantNumberAndSize {
+    fn tenant_sized_as_whole_store(&self, number: TenantNumber) -> TenantNumberAndSize {
         TenantNumberAndSize { number, keys: self.len() }
     }
 
@@ -87,7 +88,7 @@ impl Order {
         _size_bytes: Option<u64>,
         is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.record_open(self.tenant_sized_as_whole_store(0), id, by, is_linked);
+        self.record_open(self.tenant_sized_as_whole_store(TenantNumber(0)), id, by, is_linked);
     }
 
     /// Records that a key of a tenant was opened or touched.
@@ -110,7 +111,7 @@ impl Order {
     /// Records that a value was closed and published. It is evicted last until it is renamed or a short time has passed.
     pub fn finished(
         &mut self,
-        (id, tenant): (NodeId, u32),
+        (id, tenant): (NodeId, TenantNumber),
         key: u64,
         by: Option<Use>,
         _size_bytes: Option<u64>,
@@ -136,7 +137,7 @@ impl Order {
     }
 
     /// Has a temporary file evicted last until its rename. Call it right after the file was published or restored.
-    pub(in crate::store) fn evict_last_until_renamed(&mut self, slot: Slot, tenant: u32) {
+    pub(in crate::store) fn evict_last_until_renamed(&mut self, slot: Slot, tenant: TenantNumber) {
         if self.policy.gives() {
             let after = self.young.predecessor(slot);
             self.young.insert(slot, tenant, EvictLastReason::Temporary, after, Instant::now());
@@ -153,7 +154,13 @@ impl Order {
         _size_bytes: Option<u64>,
         is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.record_publication_or_rename(self.tenant_sized_as_whole_store(0), id, key, by, is_linked);
+        self.record_publication_or_rename(
+            self.tenant_sized_as_whole_store(TenantNumber(0)),
+            id,
+            key,
+            by,
+            is_linked,
+        );
     }
 
     /// Records that a value of a tenant was published or renamed. If the value is placed next to the key that the same
@@ -176,7 +183,12 @@ impl Order {
 
     /// Turns just-closed keys, which are evicted last, into normal candidates for eviction: those that are old enough, and
     /// the oldest ones if the scope has too many. Call it before searching `scope`, which has `keys` keys, for a victim.
-    pub fn grow_up(&mut self, scope: SearchScope, keys: u64, is_linked: impl Fn(u32, NodeId) -> bool) {
+    pub fn grow_up(
+        &mut self,
+        scope: SearchScope,
+        keys: u64,
+        is_linked: impl Fn(TenantNumber, NodeId) -> bool,
+    ) {
         self.end_post_close_protections(scope, keys, usize::MAX, is_linked);
     }
 
@@ -186,7 +198,7 @@ impl Order {
         scope: SearchScope,
         keys: u64,
         most: usize,
-        is_linked: impl Fn(u32, NodeId) -> bool,
+        is_linked: impl Fn(TenantNumber, NodeId) -> bool,
     ) -> bool {
         let now = Instant::now();
         for _ in 0..most {
@@ -221,7 +233,7 @@ impl Order {
         }
     }
 
-    pub(in crate::store) fn tenants_with_young_keys(&self) -> Vec<u32> {
+    pub(in crate::store) fn tenants_with_young_keys(&self) -> Vec<TenantNumber> {
         self.young.tenants()
     }
 
@@ -258,7 +270,7 @@ impl Order {
 
     /// Takes a key out of the policy because its tenant's reserve protects it. [`Order::victim`] does not propose the key
     /// until it is used again.
-    pub fn set_aside(&mut self, slot: Slot, tenant: u32) {
+    pub fn set_aside(&mut self, slot: Slot, tenant: TenantNumber) {
         if let Some(heat) = self.policy.heat(slot) {
             self.policy.remove(slot);
             self.protected.push_to_tenant_queue(tenant, slot, heat);
@@ -273,7 +285,7 @@ impl Order {
     }
 
     /// A tenant's keys that were taken out of the policy because its reserve protects them, in the order of eviction.
-    pub fn set_aside_of(&self, tenant: u32) -> impl Iterator<Item = Slot> + '_ {
+    pub fn set_aside_of(&self, tenant: TenantNumber) -> impl Iterator<Item = Slot> + '_ {
         self.protected.of_tenant(tenant)
     }
 
@@ -300,14 +312,14 @@ impl Order {
     }
 
     /// Makes victim searches stop skipping a tenant's keys, after a key was unpinned or a removal reopened the tenant.
-    pub fn unpinned(&mut self, tenant: u32) {
+    pub fn unpinned(&mut self, tenant: TenantNumber) {
         self.policy.forget_passed(Some(tenant));
         self.policy.forget_passed(None);
     }
 
     /// Moves a victim that could not be deleted to the back of its eviction queue and protects it like a just-closed key,
     /// so that later evictions try other keys first.
-    pub fn postpone(&mut self, slot: Slot, tenant: u32) {
+    pub fn postpone(&mut self, slot: Slot, tenant: TenantNumber) {
         self.return_to_policy(slot);
         if self.move_to_back(slot) {
             self.young.insert(slot, tenant, EvictLastReason::Closed, None, Instant::now());

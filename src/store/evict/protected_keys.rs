@@ -6,20 +6,21 @@ use std::collections::BTreeMap;
 
 use super::list::{ListInsertPosition, SlotLinkTable, SlotList, Walk};
 use super::{Heat, Slot};
+use crate::key::TenantNumber;
 
 /// The keys that were taken out of the policy because a reserve protects them. INVARIANT: no queue is empty.
 #[derive(Default)]
 pub(super) struct ReserveProtectedKeys {
     /// Each key's tenant, and the rank that it had in the policy.
-    links: SlotLinkTable<(u32, Heat)>,
-    queues: BTreeMap<u32, SlotList>,
+    links: SlotLinkTable<(TenantNumber, Heat)>,
+    queues: BTreeMap<TenantNumber, SlotList>,
 }
 
 tables!(ReserveProtectedKeys { links, queues });
 
 impl ReserveProtectedKeys {
     /// Adds a protected key at the back of its tenant's queue. `heat` is kept for the key's return to the policy.
-    pub(super) fn push_to_tenant_queue(&mut self, tenant: u32, slot: Slot, heat: Heat) {
+    pub(super) fn push_to_tenant_queue(&mut self, tenant: TenantNumber, slot: Slot, heat: Heat) {
         self.links.link(
             self.queues.entry(tenant).or_default(),
             slot,
@@ -44,7 +45,7 @@ impl ReserveProtectedKeys {
     }
 
     /// A tenant's keys that its reserve protects, in the order of their eviction.
-    pub(super) fn of_tenant(&self, tenant: u32) -> impl Iterator<Item = Slot> + '_ {
+    pub(super) fn of_tenant(&self, tenant: TenantNumber) -> impl Iterator<Item = Slot> + '_ {
         self.queues.get(&tenant).into_iter().flat_map(|queue| self.links.iter(queue))
     }
 
@@ -61,7 +62,9 @@ impl ReserveProtectedKeys {
         most: usize,
         found: &mut Vec<(Slot, Heat)>,
     ) -> bool {
-        let queue_from = |tenant| self.queues.range(tenant..).next().map(|(tenant, queue)| (*tenant, queue));
+        let queue_from = |tenant| {
+            self.queues.range(TenantNumber(tenant)..).next().map(|(tenant, queue)| (tenant.0, queue))
+        };
         self.links.visit_next_slots(walk, queue_from, most, |slot, (_, heat)| found.push((slot, heat)))
     }
 
@@ -79,12 +82,12 @@ mod tests {
         let heat = Heat::new(1, 3);
         let mut protected = ReserveProtectedKeys::default();
         for (tenant, slot) in [(2, 9), (1, 5), (2, 4), (1, 6)] {
-            protected.push_to_tenant_queue(tenant, slot, heat);
+            protected.push_to_tenant_queue(TenantNumber(tenant), slot, heat);
         }
         assert_eq!(protected.all(), [(5, heat), (6, heat), (9, heat), (4, heat)]);
         assert_eq!((protected.take(9), protected.take(9), protected.take(7)), (Some(heat), None, None));
-        protected.push_to_tenant_queue(2, 9, heat);
-        assert_eq!(protected.of_tenant(2).collect::<Vec<_>>(), [4, 9]);
+        protected.push_to_tenant_queue(TenantNumber(2), 9, heat);
+        assert_eq!(protected.of_tenant(TenantNumber(2)).collect::<Vec<_>>(), [4, 9]);
         assert_eq!(protected.len(), 4);
         assert!([4, 5, 6, 9].into_iter().all(|slot| protected.take(slot).is_some()));
         assert!(protected.queues.is_empty());

@@ -18,6 +18,7 @@ use hashbrown::{HashMap, HashSet};
 use super::Slot;
 use super::node_id::NodeId;
 use crate::config::{MAX_QUEUES, limits};
+use crate::key::TenantNumber;
 
 /// A client's thread. The low 22 bits are its process id, and the others tell the threads of a process apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -51,7 +52,7 @@ pub struct Use {
 /// The tenant of a key that is being used: the tenant's number and size.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct TenantNumberAndSize {
-    pub(in crate::store) number: u32,
+    pub(in crate::store) number: TenantNumber,
     /// How many keys the tenant has.
     pub(in crate::store) keys: usize,
 }
@@ -75,7 +76,7 @@ impl KeyAccess {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct ProcessAndTenant {
     process: u32,
-    tenant: u32,
+    tenant: TenantNumber,
 }
 
 struct KeySequence {
@@ -324,7 +325,7 @@ mod tests {
     fn a_small_tenant_in_a_large_store_loses_its_old_keys_first() {
         for policy in CHAINED {
             let mut engine = Engine::new(policy);
-            let tenant = TenantNumberAndSize { number: 1, keys: 32 };
+            let tenant = TenantNumberAndSize { number: TenantNumber(1), keys: 32 };
             for key in 0..32 {
                 engine.order.record_publication_or_rename(
                     tenant,
@@ -347,7 +348,7 @@ mod tests {
             let by = Use { opener: Opener(process), directory: 0, at };
             let access = KeyAccess {
                 by,
-                tenant: TenantNumberAndSize { number: 0, keys: 1 << 20 },
+                tenant: TenantNumberAndSize { number: TenantNumber(0), keys: 1 << 20 },
                 id: NodeId(key),
                 publishes: true,
             };

@@ -121,6 +121,7 @@ impl UnevictableSlotRanges {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::key::TenantNumber;
 
     fn range(slots: std::ops::Range<Slot>) -> UnevictableSlotRange {
         slots.fold(None, |range, slot| Some(UnevictableSlotRange::extended(range, slot))).unwrap()
@@ -129,9 +130,13 @@ mod tests {
     #[test]
     fn a_range_shrinks_from_both_ends_and_leaves_nothing() {
         let mut ranges = UnevictableSlotRanges::default();
-        ranges.save(Some(1), range(0..15));
-        assert_eq!((ranges.get(Some(1)), ranges.endpoints.len()), (None, 0), "too short to be noted");
-        for scope in [None, Some(1)] {
+        ranges.save(Some(TenantNumber(1)), range(0..15));
+        assert_eq!(
+            (ranges.get(Some(TenantNumber(1))), ranges.endpoints.len()),
+            (None, 0),
+            "too short to be noted"
+        );
+        for scope in [None, Some(TenantNumber(1))] {
             ranges.save(scope, range(0..20));
         }
         ranges.save(None, range(0..25));
@@ -142,11 +147,11 @@ mod tests {
             ranges.shorten_ranges_for_removed_slot(slot, slot - 1, slot + 1);
         }
         assert_eq!(ranges.get(None).map(|range| (range.cold, range.hot)), Some((5, 24)));
-        let shorter = ranges.get(Some(1)).unwrap();
+        let shorter = ranges.get(Some(TenantNumber(1))).unwrap();
         assert_eq!((shorter.cold, shorter.hot, shorter.slots), (5, 6, 2));
         ranges.shorten_ranges_for_removed_slot(5, 4, 6);
         ranges.shorten_ranges_for_removed_slot(6, 4, 20);
-        assert_eq!(ranges.get(Some(1)), None);
+        assert_eq!(ranges.get(Some(TenantNumber(1))), None);
         ranges.clear(None);
         assert!(ranges.by_scope.is_empty() && ranges.endpoints.is_empty());
     }
@@ -155,11 +160,14 @@ mod tests {
     #[test]
     fn a_range_shrinks_past_slots_that_entered_in_its_middle() {
         let mut ranges = UnevictableSlotRanges::default();
-        ranges.save(Some(1), range(0..20));
+        ranges.save(Some(TenantNumber(1)), range(0..20));
         let list: Vec<Slot> = (0..10).chain(100..110).chain(10..20).collect();
         for pair in list.windows(2) {
             ranges.shorten_ranges_for_removed_slot(pair[0], Slot::MAX, pair[1]);
-            assert_eq!(ranges.get(Some(1)).map(|range| (range.cold, range.hot)), Some((pair[1], 19)));
+            assert_eq!(
+                ranges.get(Some(TenantNumber(1))).map(|range| (range.cold, range.hot)),
+                Some((pair[1], 19))
+            );
         }
         ranges.shorten_ranges_for_removed_slot(19, Slot::MAX, 20);
         assert!(ranges.by_scope.is_empty() && ranges.endpoints.is_empty());

@@ -1,6 +1,7 @@
 //! Tests of each policy against its rules.
 
 use super::*;
+use crate::key::TenantNumber;
 use crate::random::Random;
 
 const ALL: [PolicyName; 5] =
@@ -400,7 +401,7 @@ fn a_search_passes_what_is_not_its_own_once() {
         let mut policy = filled(name, &(0..OTHERS + 20).collect::<Vec<_>>());
         let mut steps = Vec::new();
         for expected in OTHERS..OTHERS + 10 {
-            let (victim, asked) = victim_of(&mut *policy, Some(1), &own);
+            let (victim, asked) = victim_of(&mut *policy, Some(TenantNumber(1)), &own);
             assert_eq!(victim, Some(expected), "{name:?}");
             policy.evicted(expected, key(expected));
             steps.push(asked);
@@ -411,13 +412,13 @@ fn a_search_passes_what_is_not_its_own_once() {
             policy.remove(slot);
             put(&mut *policy, slot);
         }
-        assert_eq!(victim_of(&mut *policy, Some(1), &own), (Some(OTHERS + 10), 1), "{name:?}");
+        assert_eq!(victim_of(&mut *policy, Some(TenantNumber(1)), &own), (Some(OTHERS + 10), 1), "{name:?}");
         // A search of all tenants has its own skip range.
         assert_eq!(victim_of(&mut *policy, None, &|_| VictimVerdict::Goes), (Some(2), 1), "{name:?}");
         // If a tenant has nothing to evict, its second search skips every slot.
         let none = |_| VictimVerdict::Passed;
-        victim_of(&mut *policy, Some(2), &none);
-        assert_eq!(victim_of(&mut *policy, Some(2), &none), (None, 0), "{name:?}");
+        victim_of(&mut *policy, Some(TenantNumber(2)), &none);
+        assert_eq!(victim_of(&mut *policy, Some(TenantNumber(2)), &none), (None, 0), "{name:?}");
     }
 }
 
@@ -444,7 +445,7 @@ fn searches_agree_with_a_list() {
                 6 if random.below(4) == 0 => pinned[slot as usize] = true,
                 7 if random.below(8) == 0 => {
                     pinned[slot as usize] = false;
-                    policy.forget_passed(Some(tenant_of(slot)));
+                    policy.forget_passed(Some(TenantNumber(tenant_of(slot))));
                     policy.forget_passed(None);
                 }
                 _ => policy.touch(slot, after),
@@ -460,7 +461,7 @@ fn searches_agree_with_a_list() {
             };
             let listed = order(&*policy);
             let at = listed.iter().position(|slot| judge(*slot) == VictimVerdict::Goes);
-            let (victim, asked) = victim_of(&mut *policy, scope, &judge);
+            let (victim, asked) = victim_of(&mut *policy, scope.map(TenantNumber), &judge);
             assert_eq!(victim, at.map(|at| listed[at]), "{name:?} at step {step}");
             saved += at.map_or(listed.len(), |at| at + 1) - asked;
         }

@@ -17,6 +17,7 @@ use hashbrown::HashMap;
 use super::node_id::NodeId;
 use super::{Heat, SearchScope, Slot};
 use crate::config::limits;
+use crate::key::TenantNumber;
 use crate::tables::SplitMap;
 
 /// Why a key is evicted last for now: it was just closed, or has a temporary name. An earlier variant is evicted first.
@@ -53,7 +54,7 @@ type RecentlyClosedQueuePosition = (EvictLastReason, u64);
 #[derive(Debug, Clone, Copy)]
 struct RecentlyClosedKey {
     position: RecentlyClosedQueuePosition,
-    tenant: u32,
+    tenant: TenantNumber,
     since: Instant,
     /// The key that the same process used before this one, next to which this key is placed in the eviction order.
     after: Option<NodeId>,
@@ -67,7 +68,7 @@ struct RecentlyClosedKey {
 pub(super) struct RecentlyClosedKeys {
     entries: SplitMap<Slot, RecentlyClosedKey>,
     all: BTreeMap<RecentlyClosedQueuePosition, Slot>,
-    by_tenant: HashMap<u32, BTreeMap<RecentlyClosedQueuePosition, Slot>>,
+    by_tenant: HashMap<TenantNumber, BTreeMap<RecentlyClosedQueuePosition, Slot>>,
     last_sequence: u64,
     parked: usize,
 }
@@ -78,7 +79,7 @@ impl RecentlyClosedKeys {
     pub(super) fn insert(
         &mut self,
         slot: Slot,
-        tenant: u32,
+        tenant: TenantNumber,
         youth: EvictLastReason,
         after: Option<NodeId>,
         now: Instant,
@@ -148,7 +149,7 @@ impl RecentlyClosedKeys {
         scope: SearchScope,
         keys: u64,
         now: Instant,
-    ) -> Option<(Slot, u32)> {
+    ) -> Option<(Slot, TenantNumber)> {
         let first_from = |queue: &BTreeMap<RecentlyClosedQueuePosition, Slot>, youth| {
             let (_, slot) = queue.range((youth, 0)..).next()?;
             self.entries.get(slot).map(|entry| (*slot, entry))
@@ -177,7 +178,7 @@ impl RecentlyClosedKeys {
     }
 
     /// The tenants that have recently closed keys.
-    pub(super) fn tenants(&self) -> Vec<u32> {
+    pub(super) fn tenants(&self) -> Vec<TenantNumber> {
         self.by_tenant.keys().copied().collect()
     }
 
@@ -216,17 +217,25 @@ mod tests {
         let mut young = RecentlyClosedKeys::default();
         let begin = Instant::now();
         for (slot, tenant) in [(7, 1), (3, 2), (5, 1), (9, 1)] {
-            young.insert(slot, tenant, EvictLastReason::Closed, None, begin);
+            young.insert(slot, TenantNumber(tenant), EvictLastReason::Closed, None, begin);
         }
-        assert_eq!((of(&young, None), of(&young, Some(1))), (vec![7, 3, 5, 9], vec![7, 5, 9]));
+        assert_eq!((of(&young, None), of(&young, Some(TenantNumber(1)))), (vec![7, 3, 5, 9], vec![7, 5, 9]));
         assert_eq!(young.next_key_to_unprotect(None, 8, begin), None, "half of all");
-        assert_eq!(young.next_key_to_unprotect(None, 7, begin), Some((7, 1)));
-        assert_eq!(young.next_key_to_unprotect(Some(1), 5, begin), Some((7, 1)));
-        assert_eq!(young.next_key_to_unprotect(Some(2), 4, begin), None);
-        assert_eq!(young.next_key_to_unprotect(Some(2), 3, begin), Some((3, 2)), "in a store of few keys");
+        assert_eq!(young.next_key_to_unprotect(None, 7, begin), Some((7, TenantNumber(1))));
+        assert_eq!(young.next_key_to_unprotect(Some(TenantNumber(1)), 5, begin), Some((7, TenantNumber(1))));
+        assert_eq!(young.next_key_to_unprotect(Some(TenantNumber(2)), 4, begin), None);
+        assert_eq!(
+            young.next_key_to_unprotect(Some(TenantNumber(2)), 3, begin),
+            Some((3, TenantNumber(2))),
+            "in a store of few keys"
+        );
         let later = begin + limits::YOUNG + Duration::from_millis(1);
-        young.insert(4, 2, EvictLastReason::Closed, None, later);
-        assert_eq!(young.next_key_to_unprotect(Some(2), 1000, later), Some((7, 1)), "in any scope");
+        young.insert(4, TenantNumber(2), EvictLastReason::Closed, None, later);
+        assert_eq!(
+            young.next_key_to_unprotect(Some(TenantNumber(2)), 1000, later),
+            Some((7, TenantNumber(1))),
+            "in any scope"
+        );
         for slot in [7, 3, 5, 9] {
             young.remove(slot);
         }
@@ -238,14 +247,21 @@ mod tests {
     fn a_temporary_file_outlasts_other_young_keys_but_not_its_own_time() {
         let mut young = RecentlyClosedKeys::default();
         let begin = Instant::now();
-        young.insert(1, 1, EvictLastReason::Temporary, None, begin);
-        young.insert(2, 1, EvictLastReason::Closed, None, begin);
-        assert_eq!(of(&young, Some(1)), [2, 1]);
-        assert_eq!(young.next_key_to_unprotect(None, 3, begin), Some((2, 1)), "too many are young");
+        young.insert(1, TenantNumber(1), EvictLastReason::Temporary, None, begin);
+        young.insert(2, TenantNumber(1), EvictLastReason::Closed, None, begin);
+        assert_eq!(of(&young, Some(TenantNumber(1))), [2, 1]);
+        assert_eq!(
+            young.next_key_to_unprotect(None, 3, begin),
+            Some((2, TenantNumber(1))),
+            "too many are young"
+        );
         let later = begin + limits::TEMP_FILE_EVICTION_GRACE;
-        young.insert(2, 1, EvictLastReason::Closed, None, later);
+        young.insert(2, TenantNumber(1), EvictLastReason::Closed, None, later);
         assert_eq!(young.next_key_to_unprotect(None, 1000, later), None);
-        assert_eq!(young.next_key_to_unprotect(None, 1000, later + Duration::from_millis(1)), Some((1, 1)));
+        assert_eq!(
+            young.next_key_to_unprotect(None, 1000, later + Duration::from_millis(1)),
+            Some((1, TenantNumber(1)))
+        );
     }
 
     #[test]
@@ -253,11 +269,11 @@ mod tests {
         let mut young = RecentlyClosedKeys::default();
         let now = Instant::now();
         for slot in 1..=4 {
-            young.insert(slot, 1, EvictLastReason::Temporary, None, now);
+            young.insert(slot, TenantNumber(1), EvictLastReason::Temporary, None, now);
             assert_eq!(young.next_key_to_unprotect(None, slot.into(), now), None);
         }
-        young.insert(5, 1, EvictLastReason::Temporary, None, now);
-        assert_eq!(young.next_key_to_unprotect(None, 9, now), Some((1, 1)));
+        young.insert(5, TenantNumber(1), EvictLastReason::Temporary, None, now);
+        assert_eq!(young.next_key_to_unprotect(None, 9, now), Some((1, TenantNumber(1))));
         assert_eq!(young.next_key_to_unprotect(None, 10, now), None);
     }
 
@@ -266,8 +282,8 @@ mod tests {
         let mut young = RecentlyClosedKeys::default();
         let now = Instant::now();
         let heat = Heat::new(1, 3);
-        young.insert(1, 1, EvictLastReason::Closed, Some(NodeId(8)), now);
-        young.insert(2, 1, EvictLastReason::Closed, None, now);
+        young.insert(1, TenantNumber(1), EvictLastReason::Closed, Some(NodeId(8)), now);
+        young.insert(2, TenantNumber(1), EvictLastReason::Closed, None, now);
         young.mark_out_of_policy(1, heat);
         young.mark_out_of_policy(6, heat);
         assert_eq!(

@@ -235,6 +235,7 @@ pub(in crate::store) fn waiting_put_deadline(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::key::TenantNumber;
     use crate::store::index::tenant_entry::Usage;
     use crate::store::index::waiting::{ExactlyCountedLimit, PutQueuePosition, WaitingPutQueue};
 
@@ -306,8 +307,10 @@ mod tests {
     #[test]
     fn a_put_evicts_for_one_quota_only_if_the_other_can_have_room_too() {
         for (own, all) in contents(2).flat_map(|own| contents(2).map(move |all| (own, all))) {
-            let limits =
-                [room(CapacityLimit::TenantQuota(0), 2, own, 1), room(CapacityLimit::Quota, 2, all, 1)];
+            let limits = [
+                room(CapacityLimit::TenantQuota(TenantNumber(0)), 2, own, 1),
+                room(CapacityLimit::Quota, 2, all, 1),
+            ];
             let alone = limits.map(|limit| remedy(&[limit], 1));
             let together = remedy(&limits, 1);
             let is_sure =
@@ -432,9 +435,9 @@ mod tests {
                 self.puts[number].is_admitted = true;
                 return;
             }
-            let place = put
-                .place
-                .unwrap_or_else(|| self.queue.enqueue_put(0, Usage { bytes: put.bytes, keys: 1 }, false));
+            let place = put.place.unwrap_or_else(|| {
+                self.queue.enqueue_put(TenantNumber(0), Usage { bytes: put.bytes, keys: 1 }, false)
+            });
             self.puts[number].place = Some(place);
             self.queue.record_space_needed(
                 place,
@@ -449,7 +452,7 @@ mod tests {
             self.used -= 1;
             self.evictable -= 1;
             self.puts[number].evicted += 1;
-            self.queue.credit_freed_space(place, 0, Usage { bytes: 1, keys: 1 });
+            self.queue.credit_freed_space(place, TenantNumber(0), Usage { bytes: 1, keys: 1 });
         }
     }
 

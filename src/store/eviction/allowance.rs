@@ -27,6 +27,7 @@
 use super::Evictor;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
+use crate::key::TenantNumber;
 use crate::store::counting::counters::Reason;
 use crate::store::index::directory_tally::DirectoryStorageCost;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
@@ -56,7 +57,7 @@ impl Evictor {
         tenant: &TenantEntry,
         most: u64,
         claim: fn(&TenantEntry) -> u64,
-    ) -> Vec<u32> {
+    ) -> Vec<TenantNumber> {
         let keys_per_byte =
             |keys: u64, of: &TenantEntry| (u128::from(keys) << 64).checked_div(claim(of).into());
         let Some(own) = keys_per_byte(tenant.charged_keys() + 1, tenant) else { return Vec::new() };

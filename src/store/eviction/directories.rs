@@ -21,6 +21,7 @@ use std::time::Instant;
 use super::Evictor;
 use crate::config::limits;
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::store::Event;
 use crate::store::disk::free_space::{free_bytes_kept_by_eviction, free_inodes_kept_by_eviction};
 use crate::store::index::directory_tally::{DirectoryStorageCost, DirectoryTally};
@@ -129,7 +130,10 @@ impl Evictor {
     }
 
     /// The tenant whose empty directories take most of a quota, if any take room and may be reclaimed.
-    pub(in crate::store) fn tenant_with_most_empty_directories(&self, limit: CapacityLimit) -> Option<u32> {
+    pub(in crate::store) fn tenant_with_most_empty_directories(
+        &self,
+        limit: CapacityLimit,
+    ) -> Option<TenantNumber> {
         if limit.counts_keys() || limit.limits_disk_blocks_or_inodes() {
             return None;
         }
@@ -174,7 +178,7 @@ impl Evictor {
     /// deleted.
     pub(in crate::store) fn reclaim_empty_directories_of_tenant(
         &self,
-        tenant: u32,
+        tenant: TenantNumber,
         cost: DirectoryStorageCost,
         count: usize,
         turn: TimeSlice,
@@ -227,9 +231,7 @@ impl Evictor {
 
 /// The tenants whose directories may be reclaimed.
 fn tenants_with_reclaimable_dirs(index: &Index) -> impl Iterator<Item = (&TenantEntry, &DirectoryTally)> {
-    let all = index
-        .directories()
-        .iter()
-        .filter_map(|(number, tally)| Some((index.tenants().get(*number as usize)?, tally)));
+    let all =
+        index.directories().iter().filter_map(|(number, tally)| Some((index.try_tenant(*number)?, tally)));
     all.filter(|(tenant, _)| !tenant.never_evicts() && !index.is_tenant_closed_by_removal(tenant.home.number))
 }

@@ -4,6 +4,7 @@
 //! short by any amount, so for the disk a put evicts only as much as it adds.
 
 use super::Evictor;
+use crate::key::TenantNumber;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::quotas::limit::CapacityLimit;
@@ -11,7 +12,7 @@ use crate::store::quotas::limit::CapacityLimit;
 /// How much one put may still evict from its own tenant's reserve (guaranteed space), to meet one capacity limit.
 pub(super) struct OwnReserveEvictionBudget<'a> {
     evicting: &'a Evictor,
-    tenant: u32,
+    tenant: TenantNumber,
     limit: CapacityLimit,
     /// The amount that may still be evicted, in the limit's unit.
     left: u64,
@@ -21,7 +22,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
     /// Computes the budget of a put that `adds` this much. `short` is by how much the limit is exceeded, including the put.
     pub(super) fn new(
         evicting: &'a Evictor,
-        tenant: u32,
+        tenant: TenantNumber,
         limit: CapacityLimit,
         adds: Usage,
         short: u64,
@@ -61,7 +62,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
 
 impl Evictor {
     /// Forgets the bytes that a deleted tenant's puts evicted beyond their need, because a new tenant may get its number.
-    pub(in crate::store) fn forget_tenant(&self, number: u32) {
+    pub(in crate::store) fn forget_tenant(&self, number: TenantNumber) {
         self.swap_credits.lock().remove(&number);
     }
 }

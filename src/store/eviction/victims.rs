@@ -14,6 +14,7 @@ use super::admission::{EvictionOutcome, amount_still_to_free};
 use super::swap::OwnReserveEvictionBudget;
 use crate::at_once::require_blocking_allowed;
 use crate::config::limits;
+use crate::key::TenantNumber;
 use crate::store::index::check::IndexLockGuard;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::victims::{Search, VictimSearchExclusions};
@@ -38,7 +39,7 @@ pub(in crate::store) enum EvictionRequester {
     Command,
     /// A client's operation in this tenant, which waits for the room. The value that it `replaces` is not evicted.
     Writer {
-        tenant: u32,
+        tenant: TenantNumber,
         replaces: Option<NodeId>,
         /// The usage that the operation publishes once it has the room. Only this much may be evicted from the tenant's
         /// reserve (its guaranteed space), because a value that is still being written may yet fail.
@@ -49,11 +50,11 @@ pub(in crate::store) enum EvictionRequester {
 
 impl EvictionRequester {
     /// A requester for a tenant's operation that needs room but publishes nothing yet, such as a write or a create.
-    pub(in crate::store) fn writer(tenant: u32, replaces: Option<NodeId>) -> EvictionRequester {
+    pub(in crate::store) fn writer(tenant: TenantNumber, replaces: Option<NodeId>) -> EvictionRequester {
         EvictionRequester::Writer { tenant, replaces, adds: Usage::default(), place: PutQueuePosition::LAST }
     }
 
-    pub(super) fn tenant(self) -> Option<u32> {
+    pub(super) fn tenant(self) -> Option<TenantNumber> {
         if let EvictionRequester::Writer { tenant, .. } = self { Some(tenant) } else { None }
     }
 
@@ -106,7 +107,7 @@ pub(super) struct VictimChooser<'a> {
     evicting: &'a Evictor,
     level: EvictionGoal,
     by: EvictionRequester,
-    payers: Vec<u32>,
+    payers: Vec<TenantNumber>,
     /// The victims that could not be deleted.
     pub(super) stuck: Vec<NodeId>,
     /// The most bytes or keys that this eviction may still free. Unless the freed room is set aside for it, other puts
@@ -250,7 +251,7 @@ impl<'a> VictimChooser<'a> {
     }
 
     /// What the other waiting puts of a tenant, or of the store, will add to the limit's use.
-    fn amount_wanted_by_other_puts(&self, index: &Index, tenant: Option<u32>) -> u64 {
+    fn amount_wanted_by_other_puts(&self, index: &Index, tenant: Option<TenantNumber>) -> u64 {
         let limit = self.level.limit;
         limit
             .amount_in(index.waiting.total_usage_to_add(tenant))
@@ -258,7 +259,7 @@ impl<'a> VictimChooser<'a> {
     }
 
     /// Returns whether the evictions under way in a tenant, or in the store, can be counted on to free `amount`.
-    fn ongoing_evictions_will_free(&self, index: &Index, tenant: Option<u32>, amount: u64) -> bool {
+    fn ongoing_evictions_will_free(&self, index: &Index, tenant: Option<TenantNumber>, amount: u64) -> bool {
         self.is_patient && self.level.limit.amount_in(index.usage_being_evicted(tenant)) >= amount.max(1)
     }
 
@@ -399,10 +400,10 @@ impl Evictor {
         &self,
         index: &mut Index,
         level: EvictionGoal,
-        writer: u32,
+        writer: TenantNumber,
         except: VictimSearchExclusions<'_>,
     ) -> Search {
-        let own = index.tenants().get(writer as usize).filter(|_| level.limit.counts_keys());
+        let own = index.try_tenant(writer).filter(|_| level.limit.counts_keys());
         let crowded = own.map(|own| {
             self.tenants_further_above_share(index, own, level.size, TenantEntry::guaranteed_bytes)
         });
@@ -420,7 +421,7 @@ impl Evictor {
         index: &mut Index,
         level: EvictionGoal,
         by: EvictionRequester,
-        payers: &mut Vec<u32>,
+        payers: &mut Vec<TenantNumber>,
         except: VictimSearchExclusions<'_>,
     ) -> Search {
         // While the limit itself is not exceeded, background eviction is only making room in advance. In that case it
@@ -443,8 +444,7 @@ impl Evictor {
             };
         }
         if let Some(tenant) = level.limit.tenant() {
-            let is_last =
-                index.tenants().get(tenant as usize).is_some_and(|t| t.usage.keys <= 1 + leaving.keys);
+            let is_last = index.try_tenant(tenant).is_some_and(|t| t.usage.keys <= 1 + leaving.keys);
             return match index.find_victim_excluding(Some(tenant), except) {
                 Search::Found(id) if is_ahead && (is_last || index.is_protected_by_reserve(id.slot())) => {
                     Search::Nothing
@@ -456,7 +456,7 @@ impl Evictor {
             let paid = level.limit.amount_in(index.usage_being_evicted(Some(payer)));
             if index
                 .tenants()
-                .get(payer as usize)
+                .get(payer.index())
                 .is_some_and(|tenant| self.tenant_usage_above_share_of_limit(index, tenant, level) > paid)
             {
                 match index.find_victim_excluding(
@@ -480,7 +480,7 @@ impl Evictor {
     }
 
     /// The tenants that use more than their share of a limit, sorted so that the largest excess comes last.
-    fn tenants_over_their_share(&self, index: &Index, level: EvictionGoal) -> Vec<u32> {
+    fn tenants_over_their_share(&self, index: &Index, level: EvictionGoal) -> Vec<TenantNumber> {
         if level.limit.tenant().is_some() {
             return Vec::new();
         }
@@ -517,8 +517,8 @@ impl Evictor {
         self.share_of(level.size, quota_bytes).max(MIN_SHARE_OF_KEYS.min(level.size / 4))
     }
 
-    fn has_too_many_empty_keys(&self, index: &Index, number: u32, level: EvictionGoal) -> bool {
-        let tenant = &index.tenants()[number as usize];
+    fn has_too_many_empty_keys(&self, index: &Index, number: TenantNumber, level: EvictionGoal) -> bool {
+        let tenant = index.tenant(number);
         level.limit.counts_keys()
             && tenant
                 .quota_bytes

@@ -64,7 +64,7 @@ impl Evictor {
         index.drop_removed_tenants();
         let with_quota = index.tenants().iter().filter(|t| t.live && t.quota_bytes.is_some());
         let mut limits: Vec<_> = with_quota.map(|t| CapacityLimit::TenantQuota(t.home.number)).collect();
-        let exists = |number| index.tenants().get(number as usize).is_some_and(|tenant| tenant.live);
+        let exists = |number| index.try_tenant(number).is_some_and(|tenant| tenant.live);
         let with_owner_quota =
             self.quotas.learned_filesystem_quotas().prune_and_list_tenants(Instant::now(), exists);
         limits.extend(with_owner_quota.into_iter().map(CapacityLimit::OwnerQuota));

@@ -19,6 +19,7 @@ use std::os::unix::fs::FileExt;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Span, StorageKey};
+use crate::key::TenantNumber;
 use crate::key::{Key, RecordKind, Tenant};
 use crate::os::{self, Attr, SetTime, Timespec};
 use crate::store::Store;
@@ -467,9 +468,9 @@ fn add_no_space_advice(e: Error) -> Error {
 }
 
 /// Adds the parent directories of `key` to the index. Returns `false` if a value has the path of one of them.
-fn add_parent_directories_to_index(index: &mut Index, number: u32, key: &Key) -> Result<bool> {
+fn add_parent_directories_to_index(index: &mut Index, number: TenantNumber, key: &Key) -> Result<bool> {
     let Some(path) = key.path() else { return Ok(true) };
-    let mut at = index.tenants()[number as usize].node;
+    let mut at = index.tenant(number).node;
     let mut parts = path.peekable();
     while let Some(part) = parts.next()
         && parts.peek().is_some()

@@ -9,13 +9,14 @@ use super::audit::NodeTable;
 use super::{Index, Node, NodeId, NodeState};
 use crate::config::limits;
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::key::{Digest, is_temporary_name};
 use crate::os::Timespec;
 use crate::store::evict::{Opener, Order, Slot, TenantNumberAndSize, Use};
 
 /// Returns whether a key of `tenant` may be placed next to node `id` in the eviction order, as the next key that the same
 /// process has used. Node `id` must be linked, unpinned and in that tenant.
-fn is_linked_unpinned_key_of_tenant(nodes: &NodeTable, tenant: u32, id: NodeId) -> bool {
+fn is_linked_unpinned_key_of_tenant(nodes: &NodeTable, tenant: TenantNumber, id: NodeId) -> bool {
     let is_linked = |node: &Node| node.state == NodeState::Linked && node.generation == id.generation();
     nodes.get(id.slot() as usize).is_some_and(|node| is_linked(node) && node.tenant == tenant && !node.pinned)
 }
@@ -41,7 +42,7 @@ impl Index {
     /// whether a node is a linked, unpinned key of `tenant` ([`is_linked_unpinned_key_of_tenant`]).
     fn eviction_order_and_link_check(
         &mut self,
-        tenant: u32,
+        tenant: TenantNumber,
     ) -> (&mut Order, impl Fn(NodeId) -> bool + use<'_>) {
         let nodes = &self.nodes;
         (&mut self.order, move |id| is_linked_unpinned_key_of_tenant(nodes, tenant, id))
@@ -52,7 +53,7 @@ impl Index {
         let number = self.at(id.slot()).tenant;
         TenantNumberAndSize {
             number,
-            keys: self.tenants.get(number as usize).map_or(0, |t| t.usage.keys as usize),
+            keys: self.tenants.get(number.index()).map_or(0, |t| t.usage.keys as usize),
         }
     }
 
@@ -68,7 +69,7 @@ impl Index {
             return 0;
         }
         let node = self.at(slot);
-        let (Some(tenant), Ok(key)) = (self.tenants.get(node.tenant as usize), self.key_of(slot)) else {
+        let (Some(tenant), Ok(key)) = (self.tenants.get(node.tenant.index()), self.key_of(slot)) else {
             return 0;
         };
         Digest::of(&tenant.home.tenant, key.as_bytes(), node.kind).low()
@@ -117,7 +118,7 @@ impl Index {
 
     /// Makes the values that were protected after their close, and are now old enough, normal candidates for eviction. Call
     /// it before searching `tenant` for a victim; `None` means all tenants. Returns `false` if it must be called again.
-    pub(super) fn end_due_post_close_protections(&mut self, tenant: Option<u32>) -> bool {
+    pub(super) fn end_due_post_close_protections(&mut self, tenant: Option<TenantNumber>) -> bool {
         let Some(number) = tenant else {
             let tenants = self.order.tenants_with_young_keys();
             return tenants.into_iter().all(|number| self.end_due_post_close_protections(Some(number)));
@@ -126,7 +127,7 @@ impl Index {
         // whose bytes they take.
         let young_bytes = self.order.young_of(tenant).next().map_or(0, |slot| self.at(slot).bytes());
         let all_bytes = self.charged().bytes;
-        let keys = self.tenants.get(number as usize).map_or(0, |t| {
+        let keys = self.tenants.get(number.index()).map_or(0, |t| {
             let shared_bytes = Some(t.charged_bytes()).filter(|own| *own < all_bytes);
             let of_that_size = shared_bytes.and_then(|own| own.checked_div(young_bytes)).unwrap_or(u64::MAX);
             (t.usage.keys - t.hidden.keys).min(of_that_size.max(limits::FEWEST_WITH_YOUNG))

@@ -12,6 +12,7 @@ use hashbrown::{HashMap, HashSet};
 
 use super::node::{Node, NodeState, ROOT_SLOT, Source};
 use super::tenant_entry::Usage;
+use crate::key::TenantNumber;
 use crate::store::evict::Slot;
 use crate::tables::ChunkedVec;
 
@@ -26,7 +27,7 @@ pub(super) struct TenantSums {
 /// Totals over the linked nodes below the root.
 #[derive(Default)]
 pub(in crate::store) struct RecomputedTotals {
-    pub(super) tenants: HashMap<u32, TenantSums>,
+    pub(super) tenants: HashMap<TenantNumber, TenantSums>,
     /// The usage of the values that are served from the attached legacy directory.
     pub(super) served: Usage,
     /// The number of nodes that should be in the index's table of names.

@@ -11,6 +11,7 @@ use super::children::Children;
 use super::tenant_entry::Usage;
 use super::{Directory, FIRST_COOKIE, Index, Node, NodeId, NodeState};
 use crate::error::{Error, Kind, Result};
+use crate::key::TenantNumber;
 use crate::key::{Key, RecordKind, is_temporary_name};
 use crate::long_step::{LongStep, LongStepKind};
 use crate::os::FileHandle;
@@ -25,7 +26,7 @@ const NAMES_PER_PROGRESS_REPORT: usize = 1 << 16;
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct ParentDirAndTenant {
     pub(in crate::store) node: NodeId,
-    pub(in crate::store) tenant: u32,
+    pub(in crate::store) tenant: TenantNumber,
 }
 
 /// The saved fields from which a bulk load builds one node.
@@ -77,7 +78,7 @@ struct NewNodeLinkingData {
     positions: Vec<ListingPosition>,
     directories: Vec<Slot>,
     temporary_files: Vec<Slot>,
-    totals: HashMap<u32, TenantTotals>,
+    totals: HashMap<TenantNumber, TenantTotals>,
 }
 
 /// Hands out the slots for the nodes of a bulk load, group by group.
@@ -202,7 +203,7 @@ impl<'a> BulkLoad<'a> {
     ///
     /// # Errors
     /// [`Kind::Corrupt`] if the nodes contradict each other or `expected`.
-    pub(in crate::store) fn finish(mut self, expected: &[(u32, Usage)]) -> Result<()> {
+    pub(in crate::store) fn finish(mut self, expected: &[(TenantNumber, Usage)]) -> Result<()> {
         let found = |tenant| self.notes.totals.get(tenant).map_or_else(Usage::default, |totals| totals.usage);
         if expected.iter().any(|(tenant, usage)| found(tenant) != *usage) {
             return Err(inconsistent_nodes_error("its totals are wrong"));
@@ -300,7 +301,7 @@ impl<'a> BulkLoad<'a> {
         let pathless = listings.iter().filter(|(dir, ..)| index.is_dir_for_non_path_keys(*dir));
         pathless.flat_map(|(_, children, _)| children.slots()).any(|slot| {
             let node = index.at(slot);
-            let top = index.tenants[node.tenant as usize].node;
+            let top = index.tenants[node.tenant.index()].node;
             let at_path = Key::new(&*node.name).ok().and_then(|key| index.entry_at_path(top, &key));
             at_path.is_some_and(|id| index.at(id.slot()).dir.is_none())
         })

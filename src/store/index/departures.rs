@@ -8,6 +8,7 @@ use hashbrown::HashMap;
 use super::tenant_entry::Usage;
 use super::waiting::PutQueuePosition;
 use super::{Index, NodeId};
+use crate::key::TenantNumber;
 
 #[derive(Default)]
 pub(in crate::store) struct VictimsBeingDeleted {
@@ -36,14 +37,17 @@ impl Index {
     }
 
     /// The victims that are being deleted but still count as usage: those of one tenant, or for `None` of all tenants.
-    pub(in crate::store) fn keys_being_evicted(&self, tenant: Option<u32>) -> impl Iterator<Item = NodeId> {
+    pub(in crate::store) fn keys_being_evicted(
+        &self,
+        tenant: Option<TenantNumber>,
+    ) -> impl Iterator<Item = NodeId> {
         let counts =
             move |id: &NodeId| self.linked(*id).is_ok_and(|node| tenant.is_none_or(|it| it == node.tenant));
         self.departures.victims.keys().copied().filter(counts)
     }
 
     /// The bytes and the number of the victims that are being deleted: those of one tenant, or for `None` of all tenants.
-    pub(in crate::store) fn usage_being_evicted(&self, tenant: Option<u32>) -> Usage {
+    pub(in crate::store) fn usage_being_evicted(&self, tenant: Option<TenantNumber>) -> Usage {
         let mut sum = Usage::default();
         for id in self.keys_being_evicted(tenant) {
             sum.add(Usage { bytes: self.charge_of(id), keys: 1 });

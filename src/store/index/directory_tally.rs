@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::node::ROOT_SLOT;
 use super::{Index, NodeId};
 use crate::config::limits;
+use crate::key::TenantNumber;
 use crate::store::evict::Slot;
 use crate::tables::SplitMap;
 
@@ -125,7 +126,7 @@ impl Index {
     /// repeated calls return nearly the same directories unless many have changed in between.
     pub(in crate::store) fn empty_directories(
         &self,
-        tenant: u32,
+        tenant: TenantNumber,
         cost: DirectoryStorageCost,
         most: usize,
     ) -> Vec<ReclaimableEmptyDirectory> {

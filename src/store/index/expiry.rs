@@ -101,7 +101,7 @@ impl Index {
         if self.is_served_from_legacy_dir(id) {
             return None;
         }
-        let tenant = self.tenants.get(node.tenant as usize);
+        let tenant = self.tenants.get(node.tenant.index());
         let seconds = life.own_seconds.or_else(|| tenant?.ttl_seconds)?;
         Some(add_seconds(life.changed, seconds))
     }
@@ -146,8 +146,7 @@ impl Index {
         while slot < end && found.len() < most {
             let node = self.at(slot);
             let id = self.id_of(slot);
-            let of_tenant =
-                || self.tenants.get(node.tenant as usize).is_some_and(|t| t.ttl_seconds.is_some());
+            let of_tenant = || self.tenants.get(node.tenant.index()).is_some_and(|t| t.ttl_seconds.is_some());
             let is_value = node.state == NodeState::Linked && node.dir.is_none();
             if is_value && (all || of_tenant() || self.deadlines.expiry_data_of(id).is_some()) {
                 found.push(id);

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use super::tenant_entry::Usage;
 use super::{Index, NodeId, NodeState};
 use crate::config::TenantEviction;
+use crate::key::TenantNumber;
 
 /// The unit in which space is promised to open files. A growing file gets one extra block, for its record's attributes.
 pub(in crate::store) const GRANT_BLOCK_BYTES: u64 = 4096;
@@ -15,7 +16,7 @@ pub(in crate::store) const GRANT_BLOCK_BYTES: u64 = 4096;
 /// Space promised to one file.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct FileSpaceGrant {
-    pub(in crate::store) tenant: u32,
+    pub(in crate::store) tenant: TenantNumber,
     pub(in crate::store) bytes: u64,
 }
 
@@ -81,14 +82,18 @@ impl Index {
     /// Returns the bytes that count against a tenant's quota: records, publications in progress, and space promised to open
     /// files. A staged value that will replace another, as after O_TRUNC, is charged only for what it needs beyond the old
     /// value's size. If several staged values will replace the same value, the old size is subtracted only once.
-    pub(in crate::store) fn bytes_against_tenant_quota(&self, number: u32) -> u64 {
-        self.quota_usage_in_eviction_mode(number, self.tenants[number as usize].evict)
+    pub(in crate::store) fn bytes_against_tenant_quota(&self, number: TenantNumber) -> u64 {
+        self.quota_usage_in_eviction_mode(number, self.tenants[number.index()].evict)
     }
 
     /// What [`Index::bytes_against_tenant_quota`] would return if the tenant had this mode of eviction.
-    pub(in crate::store) fn quota_usage_in_eviction_mode(&self, number: u32, evict: TenantEviction) -> u64 {
+    pub(in crate::store) fn quota_usage_in_eviction_mode(
+        &self,
+        number: TenantNumber,
+        evict: TenantEviction,
+    ) -> u64 {
         let by_key = self.bytes_reserved_for_open_files_by_key(number);
-        let tenant = &self.tenants[number as usize];
+        let tenant = &self.tenants[number.index()];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
         // A record's key is in an extended attribute, and a longer key may take an extra block. Allow one block for each
         // record that a pending directory rename has yet to give a longer key.
@@ -101,7 +106,10 @@ impl Index {
     }
 
     /// Sums the space promised to a tenant's open files, by the value that each will replace, or else by the file itself.
-    pub(in crate::store) fn bytes_reserved_for_open_files_by_key(&self, number: u32) -> HashMap<NodeId, u64> {
+    pub(in crate::store) fn bytes_reserved_for_open_files_by_key(
+        &self,
+        number: TenantNumber,
+    ) -> HashMap<NodeId, u64> {
         let mut by_key: HashMap<NodeId, u64> = HashMap::new();
         for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {
             let bytes = by_key.entry(self.value_replaced_by_staged(id).unwrap_or(id)).or_default();

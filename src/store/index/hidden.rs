@@ -7,6 +7,7 @@ use super::node::{FileChangeHash, NodeState};
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeId};
 use crate::error::{Error, Kind, Result};
+use crate::key::TenantNumber;
 use crate::os::Timespec;
 
 impl TenantEntry {
@@ -20,7 +21,7 @@ impl TenantEntry {
 impl Index {
     /// Returns whether a removal has hidden a node. Look-ups miss it, though it stays linked until the removal reaches it.
     pub(in crate::store) fn is_hidden_by_removal(&self, id: NodeId) -> bool {
-        let Some(tenant) = self.tenants.get(self.at(id.slot()).tenant as usize) else { return false };
+        let Some(tenant) = self.tenants.get(self.at(id.slot()).tenant.index()) else { return false };
         id != tenant.node && id != tenant.unspelled && tenant.is_hidden_by_removal()
     }
 
@@ -30,7 +31,7 @@ impl Index {
         if self.is_hidden_by_removal(dir) {
             return Err(Error::new(Kind::NotFound, "no such directory any more"));
         }
-        let tenant = self.tenants.get(self.at(dir.slot()).tenant as usize);
+        let tenant = self.tenants.get(self.at(dir.slot()).tenant.index());
         Ok((!tenant.is_some_and(TenantEntry::is_hidden_by_removal)).then_some(children))
     }
 
@@ -47,13 +48,13 @@ impl Index {
     /// Unlinks a node for a removal. Its usage stays counted as hidden until [`Index::forget_hidden`].
     pub fn hide(&mut self, id: NodeId, now: Timespec) -> Result<()> {
         let node = self.linked(id)?;
-        let number = node.tenant as usize;
+        let number = node.tenant;
         let hidden = Usage { bytes: node.bytes(), keys: u64::from(node.dir.is_none()) };
         self.unlink(id, now)?;
         if let Ok(Some(dir)) = self.get_mut(id).map(|node| node.dir.as_mut()) {
             dir.taken = true;
         }
-        self.count_hidden(number as u32, hidden);
+        self.count_hidden(number, hidden);
         Ok(())
     }
 
@@ -79,8 +80,8 @@ impl Index {
 
     /// Adds `hidden` to the usage of tenant `number`, for records that a removal has yet to delete and that have no nodes
     /// in the index. They stay counted until [`Index::forget_hidden`].
-    pub fn count_hidden(&mut self, number: u32, hidden: Usage) {
-        if self.tenants.get(number as usize).is_some() {
+    pub fn count_hidden(&mut self, number: TenantNumber, hidden: Usage) {
+        if self.tenants.get(number.index()).is_some() {
             self.change_tenant(number, |tenant| {
                 tenant.usage.add(hidden);
                 tenant.hidden.add(hidden);
@@ -91,8 +92,8 @@ impl Index {
     }
 
     /// Stops counting the space of the keys that a tenant's removal has hidden, once it has deleted their records.
-    pub fn forget_hidden(&mut self, number: u32) {
-        let hidden = self.tenants.get(number as usize).map_or_else(Usage::default, |t| t.hidden);
+    pub fn forget_hidden(&mut self, number: TenantNumber) {
+        let hidden = self.tenants.get(number.index()).map_or_else(Usage::default, |t| t.hidden);
         self.change_tenant(number, |tenant| {
             tenant.usage.subtract(hidden);
             tenant.hidden.subtract(hidden);
@@ -103,8 +104,8 @@ impl Index {
 
     /// Counts a tenant's hidden bytes as trash, after a logical removal has moved its records there without deleting
     /// them. The bytes stay in the store's usage until [`Index::forget_trash`].
-    pub fn discard_hidden(&mut self, number: u32) {
-        let bytes = self.tenants.get(number as usize).map_or(0, |t| t.hidden.bytes);
+    pub fn discard_hidden(&mut self, number: TenantNumber) {
+        let bytes = self.tenants.get(number.index()).map_or(0, |t| t.hidden.bytes);
         self.forget_hidden(number);
         self.count_trash(bytes);
     }

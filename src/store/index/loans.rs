@@ -7,6 +7,7 @@
 use hashbrown::{HashMap, HashSet};
 
 use super::{Index, NodeId};
+use crate::key::TenantNumber;
 use crate::os::FileHandle;
 use crate::tables::ChunkedVec;
 
@@ -14,7 +15,7 @@ use crate::tables::ChunkedVec;
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct MaybeOpenDeletedRecord {
     pub(in crate::store) handle: FileHandle,
-    pub(in crate::store) tenant: u32,
+    pub(in crate::store) tenant: TenantNumber,
     /// The node that the record had. If the record is open through the mount too, that open is counted under this node.
     pub(in crate::store) node: NodeId,
 }

@@ -107,13 +107,13 @@ impl Index {
 
     /// Whether this is the directory of a tenant.
     pub fn is_tenant_dir(&self, slot: Slot) -> bool {
-        self.tenants.get(self.at(slot).tenant as usize).is_some_and(|t| t.node.slot() == slot)
+        self.tenants.get(self.at(slot).tenant.index()).is_some_and(|t| t.node.slot() == slot)
     }
 
     /// The tenant that a node belongs to; an error for the root.
     pub fn tenant_of(&self, id: NodeId) -> Result<&TenantEntry> {
         let node = self.get(id)?;
-        self.tenants.get(node.tenant as usize).ok_or_else(|| {
+        self.tenants.get(node.tenant.index()).ok_or_else(|| {
             Error::new(Kind::NotPermitted, "the root of the mount can hold only tenant directories")
         })
     }

@@ -45,6 +45,7 @@ use lru::LruCache;
 
 use super::evict::{Order, Slot};
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::key::{MAX_KEY_BYTES, RecordKind};
 use crate::os::Timespec;
 use crate::store::counting::traffic::TrafficByTenant;
@@ -93,7 +94,7 @@ pub struct Index {
     departures: departures::VictimsBeingDeleted,
     pub(super) waiting: waiting::WaitingPutQueue,
     /// Directory counts by tenant number, for the tenants that have directories.
-    directories: HashMap<u32, DirectoryTally>,
+    directories: HashMap<TenantNumber, DirectoryTally>,
     /// The keys that have a time to live.
     pub(super) deadlines: Deadlines,
     /// The keys that are protected from eviction until a deadline, and their deadlines.
@@ -118,7 +119,7 @@ pub struct Index {
     missed: LruCache<u64, ()>,
     vacancies: vacancies::DeletedEntryCookies,
     /// By tenant number, how many linked keys take space.
-    keys_with_bytes: HashMap<u32, u64>,
+    keys_with_bytes: HashMap<TenantNumber, u64>,
     /// The empty values that are open, and so must not be evicted or expire. The number is how many of the mount's inodes
     /// have the value open.
     protected_empty_values: HashMap<NodeId, u32>,
@@ -160,7 +161,7 @@ impl Index {
         let node = |state, dir| Node {
             refs: 1,
             state,
-            ..Node::new(ROOT, b"", u32::MAX, RecordKind::Directory, dir)
+            ..Node::new(ROOT, b"", TenantNumber::NONE, RecordKind::Directory, dir)
         };
         let mut nodes = NodeTable::default();
         // Slot 0 stays unused, so that no node has number 0.
@@ -220,7 +221,7 @@ impl Index {
         &mut self,
         parent: NodeId,
         name: &[u8],
-        tenant: u32,
+        tenant: TenantNumber,
         kind: RecordKind,
         dir: Option<Directory>,
     ) -> NodeId {
@@ -523,7 +524,7 @@ impl Index {
     }
 
     fn adjust_key_counts(&mut self, slot: Slot, n: i64) {
-        let tenant = self.nodes[slot as usize].tenant as usize;
+        let tenant = self.nodes[slot as usize].tenant.index();
         self.usage.keys = self.usage.keys.saturating_add_signed(n);
         if let Some(t) = self.tenants.get_mut(tenant) {
             t.usage.keys = t.usage.keys.saturating_add_signed(n);

@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
 use super::children::Children;
 use crate::key::RecordKind;
+use crate::key::TenantNumber;
 use crate::os::{Attr, FileHandle, Timespec};
 use crate::store::evict::Slot;
 
@@ -180,7 +181,7 @@ pub struct Node {
     pub parent: Slot,
     pub(super) parent_generation: u32,
     /// The number of the node's tenant. Meaningless for the root.
-    pub tenant: u32,
+    pub tenant: TenantNumber,
     /// The number of references that the mount holds.
     pub(in crate::store) refs: u32,
     /// The number of open handles that may change the content in place.
@@ -220,7 +221,7 @@ impl Node {
     pub(super) fn new(
         parent: NodeId,
         name: &[u8],
-        tenant: u32,
+        tenant: TenantNumber,
         kind: RecordKind,
         dir: Option<Directory>,
     ) -> Node {

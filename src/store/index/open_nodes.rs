@@ -6,15 +6,16 @@ use std::sync::Arc;
 
 use super::check::CheckedIndexLock;
 use super::{Index, NodeId};
+use crate::key::TenantNumber;
 
 /// Bytes by tenant number.
-pub(in crate::store) type BytesByTenant = HashMap<u32, u64>;
+pub(in crate::store) type BytesByTenant = HashMap<TenantNumber, u64>;
 
 /// The index's bookkeeping for one open node.
 #[derive(Debug)]
 pub(in crate::store) struct OpenNodeAccounting {
     files: u32,
-    tenant: u32,
+    tenant: TenantNumber,
     /// Bytes that the node's file still takes after it was unlinked.
     unlinked_bytes: u64,
 }
@@ -27,17 +28,17 @@ pub(in crate::store) struct OpenFileBytesByTenant {
     /// The bytes of files that are being written, as last sampled by the thread that watches their growth.
     pub(in crate::store) written: BytesByTenant,
     /// How many nodes are open, since even an empty one takes an inode. A tenant without any has no entry.
-    nodes: HashMap<u32, u64>,
+    nodes: HashMap<TenantNumber, u64>,
 }
 
 tables!(OpenFileBytesByTenant { unlinked, written, nodes });
 
 impl OpenFileBytesByTenant {
-    pub(in crate::store) fn unlinked_bytes_of_tenant(&self, tenant: u32) -> u64 {
+    pub(in crate::store) fn unlinked_bytes_of_tenant(&self, tenant: TenantNumber) -> u64 {
         self.unlinked.get(&tenant).copied().unwrap_or(0)
     }
 
-    pub(in crate::store) fn total_bytes_of_tenant(&self, tenant: u32) -> u64 {
+    pub(in crate::store) fn total_bytes_of_tenant(&self, tenant: TenantNumber) -> u64 {
         [&self.unlinked, &self.written].into_iter().filter_map(|bytes| bytes.get(&tenant)).sum()
     }
 }
@@ -65,8 +66,12 @@ impl Index {
 
     /// Whether `used_bytes` and a tenant's deleted open files exceed its quota. Retained keys are left out, because they
     /// never make a put fail.
-    pub(in crate::store) fn exceeds_quota_with_deleted_files(&self, tenant: u32, used_bytes: u64) -> bool {
-        let quota = self.tenants.get(tenant as usize).and_then(|it| it.quota_bytes);
+    pub(in crate::store) fn exceeds_quota_with_deleted_files(
+        &self,
+        tenant: TenantNumber,
+        used_bytes: u64,
+    ) -> bool {
+        let quota = self.tenants.get(tenant.index()).and_then(|it| it.quota_bytes);
         quota.is_some_and(|quota| {
             let held = used_bytes.saturating_add(self.open_bytes.unlinked_bytes_of_tenant(tenant));
             held.saturating_sub(self.retentions.usage(Some(tenant)).bytes) > quota
@@ -88,7 +93,7 @@ impl Index {
 
     /// Counts a node's file as open once more, until [`Index::count_close`].
     pub(in crate::store) fn count_open(&mut self, id: NodeId) {
-        let tenant = self.get(id).map_or(u32::MAX, |node| node.tenant);
+        let tenant = self.get(id).map_or(TenantNumber::NONE, |node| node.tenant);
         let opened =
             self.open.entry(id).or_insert(OpenNodeAccounting { files: 0, tenant, unlinked_bytes: 0 });
         opened.files += 1;
@@ -97,7 +102,7 @@ impl Index {
         }
     }
 
-    pub(in crate::store) fn open_node_count(&self, tenant: u32) -> u64 {
+    pub(in crate::store) fn open_node_count(&self, tenant: TenantNumber) -> u64 {
         self.open_bytes.nodes.get(&tenant).copied().unwrap_or(0)
     }
 

@@ -8,6 +8,7 @@ use hashbrown::HashMap;
 
 use super::tenant_entry::Usage;
 use super::{Index, NodeId};
+use crate::key::TenantNumber;
 use crate::os::access::Credentials;
 use crate::store::evict::Slot;
 use crate::tables::SplitMap;
@@ -23,7 +24,7 @@ pub(in crate::store) struct TimedPinDeadlines {
     /// For some of the keys, a user who is known to have read permission.
     readers: SplitMap<Slot, Arc<Credentials>>,
     queue: BTreeSet<(RetentionEndUnixSeconds, Slot)>,
-    by_tenant: HashMap<u32, Usage>,
+    by_tenant: HashMap<TenantNumber, Usage>,
     total: Usage,
 }
 
@@ -36,7 +37,7 @@ impl TimedPinDeadlines {
     }
 
     /// The bytes and the number of a tenant's keys that are pinned until a deadline. For `None`, those of all tenants.
-    pub(in crate::store) fn usage(&self, tenant: Option<u32>) -> Usage {
+    pub(in crate::store) fn usage(&self, tenant: Option<TenantNumber>) -> Usage {
         tenant.map_or(self.total, |number| self.by_tenant.get(&number).copied().unwrap_or_default())
     }
 
@@ -45,12 +46,12 @@ impl TimedPinDeadlines {
         self.queue.first().map(|(until, _)| *until)
     }
 
-    pub(super) fn forget_tenant(&mut self, number: u32) {
+    pub(super) fn forget_tenant(&mut self, number: TenantNumber) {
         self.by_tenant.remove(&number);
     }
 
     /// Subtracts `old` from the tenant's and the store's totals of keys that are pinned until a deadline, and adds `new`.
-    fn adjust_retained_usage(&mut self, tenant: u32, old: Usage, new: Usage) {
+    fn adjust_retained_usage(&mut self, tenant: TenantNumber, old: Usage, new: Usage) {
         for sum in [self.by_tenant.entry(tenant).or_default(), &mut self.total] {
             *sum = Usage { bytes: sum.bytes - old.bytes + new.bytes, keys: sum.keys - old.keys + new.keys };
         }
@@ -66,14 +67,20 @@ impl TimedPinDeadlines {
     }
 
     /// Gives a deadline to a pinned key that has none.
-    pub(super) fn insert(&mut self, slot: Slot, tenant: u32, bytes: u64, until: RetentionEndUnixSeconds) {
+    pub(super) fn insert(
+        &mut self,
+        slot: Slot,
+        tenant: TenantNumber,
+        bytes: u64,
+        until: RetentionEndUnixSeconds,
+    ) {
         self.adjust_retained_usage(tenant, Usage::default(), Usage { bytes, keys: 1 });
         self.until.insert(slot, until);
         self.queue.insert((until, slot));
     }
 
     /// Updates the totals after the size of a pinned key has changed. Does nothing if its pin has no deadline.
-    pub(super) fn resize(&mut self, slot: Slot, tenant: u32, old_bytes: u64, new_bytes: u64) {
+    pub(super) fn resize(&mut self, slot: Slot, tenant: TenantNumber, old_bytes: u64, new_bytes: u64) {
         if self.of(slot).is_some() {
             self.adjust_retained_usage(
                 tenant,
@@ -84,7 +91,7 @@ impl TimedPinDeadlines {
     }
 
     /// Removes a key's deadline, if it has one.
-    pub(super) fn forget(&mut self, slot: Slot, tenant: u32, bytes: u64) {
+    pub(super) fn forget(&mut self, slot: Slot, tenant: TenantNumber, bytes: u64) {
         if let Some(until) = self.of(slot) {
             self.until.remove(&slot);
             self.readers.remove(&slot);

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::error::Result;
 use crate::key::Key;
+use crate::key::TenantNumber;
 use crate::store::evict::Slot;
 use crate::store::index::node::Source;
 use crate::store::index::tenant_entry::Usage;
@@ -19,7 +20,7 @@ pub(in crate::store) struct AttachedLegacyDirUsage {
     /// The usage of the values served from the directory.
     pub(in crate::store) served: Usage,
     /// The legacy files that a newer record of their key hides, by tenant number.
-    shadows: BTreeMap<u32, OutdatedLegacyFileBytes>,
+    shadows: BTreeMap<TenantNumber, OutdatedLegacyFileBytes>,
     /// Nodes whose legacy copy is being replaced by a record. They are not evicted meanwhile.
     transactions: Vec<NodeId>,
     /// Whether the attached directory is on another filesystem, so that deleting from it frees no space on the store's
@@ -38,7 +39,7 @@ pub(in crate::store) struct OutdatedLegacyFileBytes {
 
 impl AttachedLegacyDirUsage {
     /// Drops the list of a deleted tenant's outdated legacy files, unless the list still has entries.
-    pub(super) fn forget_tenant(&mut self, number: u32) {
+    pub(super) fn forget_tenant(&mut self, number: TenantNumber) {
         if self.shadows.get(&number).is_some_and(|shadows| shadows.by_key.is_empty()) {
             self.shadows.remove(&number);
         }
@@ -51,7 +52,7 @@ impl AttachedLegacyDirUsage {
     }
 
     /// Returns the bytes allocated to one tenant's outdated legacy files.
-    pub(in crate::store) fn outdated_file_bytes(&self, number: u32) -> u64 {
+    pub(in crate::store) fn outdated_file_bytes(&self, number: TenantNumber) -> u64 {
         self.shadows.get(&number).map_or(0, |of| of.bytes)
     }
 }
@@ -105,13 +106,13 @@ impl Index {
         Ok(true)
     }
 
-    fn adjust_usage_for_legacy_bytes(&mut self, number: u32, add: u64, take: u64) {
+    fn adjust_usage_for_legacy_bytes(&mut self, number: TenantNumber, add: u64, take: u64) {
         self.usage.bytes = self.usage.bytes + add - take;
         self.change_tenant(number, |tenant| tenant.usage.bytes = tenant.usage.bytes + add - take);
     }
 
     /// Counts `bytes` of outdated legacy files for `key`.
-    pub(in crate::store) fn add_outdated_legacy_files(&mut self, number: u32, key: Key, bytes: u64) {
+    pub(in crate::store) fn add_outdated_legacy_files(&mut self, number: TenantNumber, key: Key, bytes: u64) {
         let shadows = self.attached.shadows.entry(number).or_default();
         *shadows.by_key.entry(key).or_default() += bytes;
         shadows.bytes += bytes;
@@ -119,7 +120,7 @@ impl Index {
     }
 
     /// Stops counting a key's outdated legacy files, once they are deleted.
-    pub(in crate::store) fn forget_outdated_legacy_files(&mut self, number: u32, key: &Key) {
+    pub(in crate::store) fn forget_outdated_legacy_files(&mut self, number: TenantNumber, key: &Key) {
         if let Some(shadows) = self.attached.shadows.get_mut(&number)
             && let Some(bytes) = shadows.by_key.remove(key)
         {
@@ -129,13 +130,16 @@ impl Index {
     }
 
     /// Returns whether `key` has outdated legacy files.
-    pub(in crate::store) fn has_outdated_legacy_files(&self, number: u32, key: &Key) -> bool {
+    pub(in crate::store) fn has_outdated_legacy_files(&self, number: TenantNumber, key: &Key) -> bool {
         self.attached.shadows.get(&number).is_some_and(|of| of.by_key.contains_key(key))
     }
 
     /// Counts a tenant's outdated legacy files as hidden usage, because a removal is about to delete them.
     /// Returns their list, which the caller drops after it has released the lock.
-    pub(in crate::store) fn hide_outdated_legacy_files(&mut self, number: u32) -> OutdatedLegacyFileBytes {
+    pub(in crate::store) fn hide_outdated_legacy_files(
+        &mut self,
+        number: TenantNumber,
+    ) -> OutdatedLegacyFileBytes {
         let shadows = self.attached.shadows.remove(&number).unwrap_or_default();
         self.adjust_usage_for_legacy_bytes(number, 0, shadows.bytes);
         self.count_hidden(number, Usage { bytes: shadows.bytes, keys: 0 });

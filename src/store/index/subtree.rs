@@ -8,6 +8,7 @@ use super::{DirAttr, Directory, Index, Node, NodeId};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::renamed_directory::DirectoryRename;
+use crate::key::TenantNumber;
 use crate::key::{Key, RecordKind};
 use crate::os::Timespec;
 use crate::store::epoch::home::TenantEpoch;
@@ -25,10 +26,10 @@ impl CheckedIndexLock {
     /// Fails if a directory rename would affect a key that no path can name, which the index keeps outside the tree.
     pub(in crate::store) fn refuse_rename_of_non_path_keys(
         &self,
-        number: u32,
+        number: TenantNumber,
         rename: &DirectoryRename,
     ) -> Result<()> {
-        let pathless_dir = self.lock().tenants[number as usize].unspelled;
+        let pathless_dir = self.lock().tenants[number.index()].unspelled;
         let moves = rename.moves()?;
         let is_affected = |node: &Node| {
             let is_met = |key: &Key, is_directory| match node.name.strip_prefix(key.as_bytes()) {

@@ -9,26 +9,27 @@ use hashbrown::HashMap;
 
 use super::Index;
 use super::tenant_entry::{TenantEntry, Usage};
+use crate::key::TenantNumber;
 
 /// Tracks which tenant numbers are in use and which can be reused.
 #[derive(Debug, Default)]
 pub(super) struct TenantNumberAllocator {
     /// How many nodes each tenant has, in any state.
-    nodes: HashMap<u32, u32>,
+    nodes: HashMap<TenantNumber, u32>,
     /// Removed tenants that may still be referred to.
-    removed: Vec<u32>,
+    removed: Vec<TenantNumber>,
     /// Removed tenants that nothing refers to.
-    free: BTreeSet<u32>,
+    free: BTreeSet<TenantNumber>,
 }
 
 tables!(TenantNumberAllocator { nodes, removed, free });
 
 impl TenantNumberAllocator {
-    pub(super) fn count_nodes(&mut self, number: u32, nodes: u32) {
+    pub(super) fn count_nodes(&mut self, number: TenantNumber, nodes: u32) {
         *self.nodes.entry(number).or_default() += nodes;
     }
 
-    pub(super) fn uncount_node(&mut self, number: u32) {
+    pub(super) fn uncount_node(&mut self, number: TenantNumber) {
         if let Some(nodes) = self.nodes.get_mut(&number) {
             *nodes -= 1;
             if *nodes == 0 {
@@ -40,31 +41,30 @@ impl TenantNumberAllocator {
 
 impl Index {
     /// Returns the lowest free tenant number. It stays free until [`Index::add_tenant`].
-    pub(in crate::store) fn next_tenant_number(&self) -> u32 {
-        self.tenant_numbers.free.first().copied().unwrap_or(self.tenants.len() as u32)
+    pub(in crate::store) fn next_tenant_number(&self) -> TenantNumber {
+        self.tenant_numbers.free.first().copied().unwrap_or(TenantNumber(self.tenants.len() as u32))
     }
 
     /// Adds a tenant under the number in its `TenantEpoch`.
     pub(in crate::store) fn add_tenant(&mut self, entry: TenantEntry) {
         let number = entry.home.number;
         match self.tenant_numbers.free.remove(&number) {
-            true => self.tenants[number as usize] = entry,
+            true => self.tenants[number.index()] = entry,
             false => self.tenants.push(entry),
         }
     }
 
     /// Marks a tenant as removed by rmdir.
-    pub(in crate::store) fn mark_tenant_removed(&mut self, number: u32) {
-        self.tenants[number as usize].live = false;
+    pub(in crate::store) fn mark_tenant_removed(&mut self, number: TenantNumber) {
+        self.tenants[number.index()].live = false;
         self.tenant_numbers.removed.push(number);
     }
 
     /// Frees the numbers of removed tenants that nothing refers to any more, and drops the free entries at the table's end.
     pub(in crate::store) fn drop_removed_tenants(&mut self) {
         let TenantNumberAllocator { nodes, removed, .. } = &mut self.tenant_numbers;
-        let is_unused = |number: &mut u32| {
-            let TenantEntry { home: tenant_epoch, usage, reserved_bytes, .. } =
-                &self.tenants[*number as usize];
+        let is_unused = |number: &mut TenantNumber| {
+            let TenantEntry { home: tenant_epoch, usage, reserved_bytes, .. } = &self.tenants[number.index()];
             // Operations in progress and the tenant's earlier epochs each hold a reference to `fence`, so its reference
             // count shows whether any remain.
             let is_referenced =
@@ -74,19 +74,19 @@ impl Index {
                 && *usage == Usage::default()
                 && *reserved_bytes == 0
         };
-        let unused: Vec<u32> = removed.extract_if(.., is_unused).collect();
+        let unused: Vec<TenantNumber> = removed.extract_if(.., is_unused).collect();
         for number in unused {
             self.forget_tenant(number);
         }
         let free = &mut self.tenant_numbers.free;
-        while free.last().is_some_and(|last| *last as usize + 1 == self.tenants.len()) {
+        while free.last().is_some_and(|last| last.index() + 1 == self.tenants.len()) {
             free.pop_last();
             self.tenants.pop();
         }
     }
 
     /// Takes a removed tenant's rows out of every table of the index, and frees its number for a new tenant.
-    fn forget_tenant(&mut self, number: u32) {
+    fn forget_tenant(&mut self, number: TenantNumber) {
         // This call changes no pin. It only forgets which ranges of keys the tenant's searches for a key to evict skip.
         self.order.unpinned(number);
         self.keys_with_bytes.remove(&number);

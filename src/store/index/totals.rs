@@ -4,6 +4,7 @@ use super::directory_tally::DirectoryTally;
 use super::retentions::TimedPinDeadlines;
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeId, NodeTable};
+use crate::key::TenantNumber;
 use crate::store::evict::{Order, Slot};
 
 /// How many missed names the index remembers. An inference engine puts a prompt's keys soon after it has missed them.
@@ -41,13 +42,13 @@ impl Index {
         Usage { bytes: self.reserved_bytes, keys: self.reserved_keys }
     }
 
-    pub(in crate::store) fn begin_reservation(&mut self, tenant: u32, room: Usage) {
+    pub(in crate::store) fn begin_reservation(&mut self, tenant: TenantNumber, room: Usage) {
         self.reserved_bytes += room.bytes;
         self.reserved_keys += room.keys;
-        self.tenants[tenant as usize].reserved_bytes += room.bytes;
+        self.tenants[tenant.index()].reserved_bytes += room.bytes;
     }
 
-    pub(in crate::store) fn end_reservation(&mut self, tenant: u32, room: Usage) {
+    pub(in crate::store) fn end_reservation(&mut self, tenant: TenantNumber, room: Usage) {
         self.reserved_bytes -= room.bytes;
         self.reserved_keys -= room.keys;
         self.change_tenant(tenant, |tenant| tenant.reserved_bytes -= room.bytes);
@@ -74,14 +75,23 @@ impl Index {
         &self.tenants
     }
 
+    /// The entry of a number that is in use.
+    pub(in crate::store) fn tenant(&self, number: TenantNumber) -> &TenantEntry {
+        &self.tenants[number.index()]
+    }
+
+    pub(in crate::store) fn try_tenant(&self, number: TenantNumber) -> Option<&TenantEntry> {
+        self.tenants.get(number.index())
+    }
+
     /// The live tenant whose directory has this slot.
     pub(in crate::store) fn tenant_with_directory_at(&self, slot: Slot) -> Option<&TenantEntry> {
-        let tenant = self.tenants.get(self.nodes.get(slot as usize)?.tenant as usize)?;
+        let tenant = self.tenants.get(self.nodes.get(slot as usize)?.tenant.index())?;
         (tenant.live && tenant.node.slot() == slot).then_some(tenant)
     }
 
     /// The counts of directories by tenant, for the tenants that have any.
-    pub(in crate::store) fn directories(&self) -> &hashbrown::HashMap<u32, DirectoryTally> {
+    pub(in crate::store) fn directories(&self) -> &hashbrown::HashMap<TenantNumber, DirectoryTally> {
         &self.directories
     }
 

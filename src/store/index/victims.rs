@@ -19,6 +19,7 @@ use super::tenant_entry::TenantEntry;
 use super::{Index, Node, NodeId, Source};
 use crate::config::limits;
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::store::evict::{Slot, VictimVerdict};
 
 /// What a search for a victim found.
@@ -130,20 +131,24 @@ impl Index {
 
     /// The bytes that eviction cannot free to make room for tenant `number`: all pinned bytes, and the other tenants'
     /// reserves.
-    pub(in crate::store) fn bytes_unevictable_for_tenant(&self, number: u32) -> u64 {
-        let own = self.tenants.get(number as usize);
+    pub(in crate::store) fn bytes_unevictable_for_tenant(&self, number: TenantNumber) -> u64 {
+        let own = self.tenants.get(number.index());
         self.protected_bytes - own.map_or(0, |t| t.protected_bytes() - t.pinned_bytes)
     }
 
     /// Returns whether a tenant stays within its reserve if it gets another `bytes`.
-    pub(in crate::store) fn fits_reserve(&self, number: u32, bytes: u64) -> bool {
-        let reserve = self.tenants.get(number as usize).map_or(0, TenantEntry::guaranteed_bytes);
+    pub(in crate::store) fn fits_reserve(&self, number: TenantNumber, bytes: u64) -> bool {
+        let reserve = self.tenants.get(number.index()).map_or(0, TenantEntry::guaranteed_bytes);
         reserve > 0 && self.bytes_against_tenant_quota(number).saturating_add(bytes) <= reserve
     }
 
     /// Changes a tenant's entry, updates the store's `protected_bytes`, and wakes the puts that may now have room.
-    pub(in crate::store) fn change_tenant(&mut self, number: u32, change: impl FnOnce(&mut TenantEntry)) {
-        if let Some(tenant) = self.tenants.get_mut(number as usize) {
+    pub(in crate::store) fn change_tenant(
+        &mut self,
+        number: TenantNumber,
+        change: impl FnOnce(&mut TenantEntry),
+    ) {
+        if let Some(tenant) = self.tenants.get_mut(number.index()) {
             self.protected_bytes -= tenant.protected_bytes();
             change(tenant);
             self.protected_bytes += tenant.protected_bytes();
@@ -153,7 +158,12 @@ impl Index {
 
     /// Finds the next value to evict in `tenant`, or in all tenants for `None`. Never chooses `protect` or a value in
     /// `skip`. A search of all tenants also leaves out the keys that a reserve protects.
-    pub fn victim_of(&mut self, tenant: Option<u32>, protect: Option<NodeId>, skip: &[NodeId]) -> Search {
+    pub fn victim_of(
+        &mut self,
+        tenant: Option<TenantNumber>,
+        protect: Option<NodeId>,
+        skip: &[NodeId],
+    ) -> Search {
         self.find_victim_excluding(
             tenant,
             VictimSearchExclusions { protect, skip, ..VictimSearchExclusions::default() },
@@ -163,10 +173,10 @@ impl Index {
     /// Like [`Index::victim_of`], but takes the full set of exclusions.
     pub(in crate::store) fn find_victim_excluding(
         &mut self,
-        tenant: Option<u32>,
+        tenant: Option<TenantNumber>,
         except: VictimSearchExclusions<'_>,
     ) -> Search {
-        if tenant.and_then(|number| self.tenants.get(number as usize)).is_some_and(TenantEntry::never_evicts)
+        if tenant.and_then(|number| self.tenants.get(number.index())).is_some_and(TenantEntry::never_evicts)
             || tenant.is_some_and(|number| self.is_tenant_closed_by_removal(number))
         {
             return Search::Nothing;
@@ -267,7 +277,7 @@ impl Index {
     /// each tenant, to avoid walking a long queue whose keys may all still be protected.
     fn find_victim_among_reserve_protected(
         &self,
-        tenant: Option<u32>,
+        tenant: Option<TenantNumber>,
         most: usize,
         goes: impl Fn(Slot) -> bool,
     ) -> Option<Slot> {
@@ -289,7 +299,7 @@ impl Index {
     /// Like [`Index::is_protected_by_reserve`], but assumes that the tenant has already lost `gone_bytes`.
     fn is_protected_by_reserve_after_loss(&self, slot: Slot, gone_bytes: u64) -> bool {
         let node = self.at(slot);
-        let tenant = self.tenants.get(node.tenant as usize);
+        let tenant = self.tenants.get(node.tenant.index());
         tenant.is_some_and(|t| {
             t.never_evicts()
                 || t.charged_bytes().saturating_sub(gone_bytes + self.charge_of(self.id_of(slot)))
@@ -298,7 +308,7 @@ impl Index {
     }
 
     /// Whether a removal in progress has closed the tenant to changes.
-    pub(in crate::store) fn is_tenant_closed_by_removal(&self, number: u32) -> bool {
-        self.tenants.get(number as usize).is_some_and(|t| t.home.fence.closed_towards().is_some())
+    pub(in crate::store) fn is_tenant_closed_by_removal(&self, number: TenantNumber) -> bool {
+        self.tenants.get(number.index()).is_some_and(|t| t.home.fence.closed_towards().is_some())
     }
 }

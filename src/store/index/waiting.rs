@@ -7,19 +7,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::tenant_entry::Usage;
+use crate::key::TenantNumber;
 use crate::sync::Condvar;
 
 /// A limit whose usage the index counts exactly, so that room under the limit can be set aside for a waiting put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum ExactlyCountedLimit {
     /// The bytes of the tenant with this number.
-    Tenant(u32),
+    Tenant(TenantNumber),
     StoreBytes,
     StoreKeys,
 }
 
 impl ExactlyCountedLimit {
-    fn all_for_tenant(tenant: u32) -> [ExactlyCountedLimit; 3] {
+    fn all_for_tenant(tenant: TenantNumber) -> [ExactlyCountedLimit; 3] {
         [ExactlyCountedLimit::Tenant(tenant), ExactlyCountedLimit::StoreBytes, ExactlyCountedLimit::StoreKeys]
     }
 
@@ -61,7 +62,7 @@ struct SpaceNeededAndFreed {
 
 struct WaitingPut {
     place: PutQueuePosition,
-    tenant: u32,
+    tenant: TenantNumber,
     adds: Usage,
     /// The put overwrites a value, which nobody can evict until the put has ended.
     is_overwrite: bool,
@@ -110,7 +111,7 @@ tables!(WaitingPutQueue { puts });
 impl WaitingPutQueue {
     pub(in crate::store) fn enqueue_put(
         &mut self,
-        tenant: u32,
+        tenant: TenantNumber,
         adds: Usage,
         is_overwrite: bool,
     ) -> PutQueuePosition {
@@ -166,7 +167,7 @@ impl WaitingPutQueue {
     pub(in crate::store) fn credit_freed_space(
         &mut self,
         place: PutQueuePosition,
-        tenant: u32,
+        tenant: TenantNumber,
         freed: Usage,
     ) {
         let Some(at) = self.position(place) else { return };
@@ -227,7 +228,7 @@ impl WaitingPutQueue {
     }
 
     /// The bytes and keys that the waiting puts of a tenant will add. For `None`, those of all waiting puts.
-    pub(in crate::store) fn total_usage_to_add(&self, tenant: Option<u32>) -> Usage {
+    pub(in crate::store) fn total_usage_to_add(&self, tenant: Option<TenantNumber>) -> Usage {
         let mut sum = Usage::default();
         for put in self.puts.iter().filter(|put| tenant.is_none_or(|it| it == put.tenant)) {
             sum.add(put.adds);
@@ -238,14 +239,14 @@ impl WaitingPutQueue {
     /// The queue places of a tenant's waiting puts that overwrite a value. For `None`, those of all tenants.
     pub(in crate::store) fn positions_of_overwrites(
         &self,
-        tenant: Option<u32>,
+        tenant: Option<TenantNumber>,
     ) -> impl Iterator<Item = PutQueuePosition> {
         let counts = move |put: &&WaitingPut| put.is_overwrite && tenant.is_none_or(|it| it == put.tenant);
         self.puts.iter().filter(counts).map(|put| put.place)
     }
 
     /// Wakes the puts that a change in this tenant may help, or for `None` all of them.
-    pub(in crate::store) fn wake(&mut self, tenant: Option<u32>) {
+    pub(in crate::store) fn wake(&mut self, tenant: Option<TenantNumber>) {
         let may_gain = |put: &WaitingPut| {
             tenant.is_none_or(|it| it == put.tenant) || put.lacks_space_under_store_limits()
         };

@@ -15,6 +15,7 @@ use super::KeyLifetimes;
 use super::ttl::parse_own;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
+use crate::key::TenantNumber;
 use crate::os::{self, Timespec, XattrMode};
 use crate::store::index::check::IndexLockGuard;
 use crate::store::index::expiry::time_between;
@@ -122,10 +123,10 @@ impl KeyLifetimes {
     pub(in crate::store) fn require_within_timed_pin_limit(
         &self,
         index: &mut Index,
-        number: u32,
+        number: TenantNumber,
         more: Usage,
     ) -> Result<()> {
-        let own = &index.tenants()[number as usize];
+        let own = index.tenant(number);
         // A tenant that never evicts has its whole quota reserved, so its pins take nothing more from other tenants.
         if own.never_evicts() {
             return Ok(());
@@ -259,7 +260,7 @@ impl EvictionGoal {
 impl Index {
     /// How much of a limit the keys pinned until a deadline use. A put may exceed the limit by that much, rather than fail.
     pub(in crate::store) fn timed_pin_usage_under_limit(&self, limit: CapacityLimit) -> u64 {
-        let tenant = limit.tenant().and_then(|number| self.tenants().get(number as usize));
+        let tenant = limit.tenant().and_then(|number| self.try_tenant(number));
         if tenant.is_some_and(TenantEntry::never_evicts) {
             return 0;
         }

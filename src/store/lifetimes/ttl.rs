@@ -30,6 +30,7 @@ use super::KeyLifetimes;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::RecordKind;
+use crate::key::TenantNumber;
 use crate::os::{self, Attr, Dir, Timespec, XattrMode};
 use crate::store::Event;
 use crate::store::evict::Slot;
@@ -154,7 +155,7 @@ impl KeyLifetimes {
     /// paused, it gets a new mtime, also in `attr`. An mtime that the writer has set back stays.
     pub(in crate::store) fn begin_life(
         &self,
-        tenant: u32,
+        tenant: TenantNumber,
         file: &File,
         attr: &mut Attr,
     ) -> Result<Option<KeyExpiryData>> {
@@ -162,9 +163,8 @@ impl KeyLifetimes {
         let Some(life) = self.read_expiry_data(file, attr)? else { return Ok(None) };
         let has_paused =
             life.changed == attr.mtime && time_between(attr.mtime, Timespec::now()) > LONGEST_IGNORED_PAUSE;
-        let tenant_has_ttl = || {
-            self.base.index.lock().tenants().get(tenant as usize).is_some_and(|it| it.ttl_seconds.is_some())
-        };
+        let tenant_has_ttl =
+            || self.base.index.lock().try_tenant(tenant).is_some_and(|it| it.ttl_seconds.is_some());
         if !has_paused || life.own_seconds.is_none() && !tenant_has_ttl() {
             return Ok(Some(life));
         }

@@ -28,6 +28,7 @@ use super::samples::sum_bytes_by_tenant;
 use crate::at_once::require_blocking_allowed;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result, Shortage};
+use crate::key::TenantNumber;
 use crate::os::FsSpace;
 use crate::store::disk::free_space::{free_bytes_kept_by_eviction, free_bytes_to_keep_for_growth};
 use crate::store::index::open_nodes::BytesByTenant;
@@ -80,7 +81,7 @@ impl TenantSpaceSnapshot {
 /// A snapshot of the tenants' open files, and of the room that the store has for them.
 #[derive(Debug, Default)]
 pub(in crate::store) struct OpenFileSpaceSnapshot {
-    tenants: HashMap<u32, TenantSpaceSnapshot>,
+    tenants: HashMap<TenantNumber, TenantSpaceSnapshot>,
     /// The bytes of the files that are being written, summed over all tenants like the next field.
     written_bytes: u64,
     unlinked_bytes: u64,
@@ -97,7 +98,7 @@ pub(in crate::store) struct OpenFileSpaceSnapshot {
 
 impl OpenFileSpaceSnapshot {
     /// Counts the `bytes` of a tenant's discarded file as free.
-    pub(in crate::store) fn subtract_discarded_file(&mut self, tenant: u32, bytes: u64) {
+    pub(in crate::store) fn subtract_discarded_file(&mut self, tenant: TenantNumber, bytes: u64) {
         self.tenants.entry(tenant).or_default().written_bytes -= bytes;
         self.written_bytes -= bytes;
         self.space.iter_mut().for_each(|space| space.available_bytes += bytes);
@@ -122,7 +123,7 @@ impl OpenFileSpaceSnapshot {
     }
 
     /// Returns whether all files being written exceed the store's quota, or the tenant's files exceed its own quota.
-    pub(super) fn do_writes_in_progress_exceed_quota(&self, tenant: u32) -> bool {
+    pub(super) fn do_writes_in_progress_exceed_quota(&self, tenant: TenantNumber) -> bool {
         self.written_bytes > self.quota_bytes
             || self.tenants.get(&tenant).is_some_and(|own| own.written_bytes > own.quota_bytes)
     }
@@ -145,13 +146,17 @@ impl OpenFileSpaceSnapshot {
     /// The first shortage of space for open files because of which the tenant's writes are refused.
     pub(in crate::store) fn first_shortage_refusing_tenant(
         &self,
-        tenant: u32,
+        tenant: TenantNumber,
     ) -> Option<OpenFileSpaceShortage> {
         OpenFileSpaceShortage::ALL.into_iter().find(|shortage| self.is_tenant_refused_for(tenant, *shortage))
     }
 
     /// Returns whether there is this shortage, and the tenant's writes are refused because of it.
-    pub(super) fn is_tenant_refused_for(&self, tenant: u32, shortage: OpenFileSpaceShortage) -> bool {
+    pub(super) fn is_tenant_refused_for(
+        &self,
+        tenant: TenantNumber,
+        shortage: OpenFileSpaceShortage,
+    ) -> bool {
         let own = self.tenants.get(&tenant).copied().unwrap_or_default();
         let is_store_short = self.total_bytes_of_open_files() > self.quota_bytes;
         match shortage {
@@ -199,8 +204,8 @@ impl SpaceMeter {
         let index = self.base.index.lock();
         let quota_bytes = self.quotas.quota_bytes();
         let unlinked = &index.open_bytes.unlinked;
-        let holding = |number: &u32| {
-            let tenant = index.tenants().get(*number as usize).filter(|tenant| tenant.live);
+        let holding = |number: &TenantNumber| {
+            let tenant = index.try_tenant(*number).filter(|tenant| tenant.live);
             let holding = TenantSpaceSnapshot {
                 stored_bytes: tenant.map_or(0, |t| t.charged_bytes()),
                 written_bytes: written.get(number).copied().unwrap_or(0),
@@ -230,7 +235,7 @@ impl SpaceMeter {
     /// A snapshot of the tenants' open files, as they would be if a file of `tenant` allocated another `bytes`.
     pub(in crate::store) fn snapshot_with_extra_bytes(
         &self,
-        tenant: u32,
+        tenant: TenantNumber,
         bytes: u64,
     ) -> OpenFileSpaceSnapshot {
         let mut written = sum_bytes_by_tenant(
@@ -245,13 +250,11 @@ impl SpaceMeter {
     pub(in crate::store) fn report_shortage_refusal(
         &self,
         holdings: &OpenFileSpaceSnapshot,
-        number: u32,
+        number: TenantNumber,
         shortage: OpenFileSpaceShortage,
     ) -> Error {
         let own = holdings.tenants.get(&number).copied().unwrap_or_default();
-        let Some(tenant) =
-            self.base.index.lock().tenants().get(number as usize).map(|t| t.home.tenant.clone())
-        else {
+        let Some(tenant) = self.base.index.lock().try_tenant(number).map(|t| t.home.tenant.clone()) else {
             return Error::no_key();
         };
         let why = match shortage {
@@ -277,7 +280,7 @@ impl SpaceMeter {
     }
 
     /// Refuses a tenant's new value or edit if the stored and deleted files that it keeps open exceed its quota.
-    pub(in crate::store) fn refuse_if_open_files_exceed_quota(&self, number: u32) -> Result<()> {
+    pub(in crate::store) fn refuse_if_open_files_exceed_quota(&self, number: TenantNumber) -> Result<()> {
         let mut index = self.base.index.lock();
         if !index.loans.kept_open.is_empty() && index.holds_more_than_quota(number) {
             drop(index);
@@ -289,7 +292,7 @@ impl SpaceMeter {
         if !index.holds_more_than_quota(number) {
             return Ok(());
         }
-        let tenant = index.tenants()[number as usize].home.tenant.clone();
+        let tenant = index.tenant(number).home.tenant.clone();
         drop(index);
         let sentence = format!(
             "tenant {tenant} holds more than its quota in open files, including deleted ones, so a write was \
@@ -300,7 +303,7 @@ impl SpaceMeter {
     }
 
     /// Refuses a tenant's new value if deleted but open files alone take so much space that the tenant's writes would fail.
-    pub(in crate::store) fn refuse_if_deleted_files_fill_space(&self, number: u32) -> Result<()> {
+    pub(in crate::store) fn refuse_if_deleted_files_fill_space(&self, number: TenantNumber) -> Result<()> {
         let index = self.base.index.lock();
         if index.unlinked_bytes() <= self.quotas.quota_bytes()
             && !index.open_bytes.unlinked.contains_key(&number)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::SpaceMeter;
+use crate::key::TenantNumber;
 use crate::os;
 use crate::store::index::NodeId;
 use crate::store::index::open_nodes::BytesByTenant;
@@ -13,7 +14,7 @@ use crate::store::open_writes::{FileSizeSample, StagedState, ValueBeingWritten};
 /// The facts that decide whether a value that is staged or edited in place may grow.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct FileGrowthFacts {
-    pub(in crate::store) tenant: u32,
+    pub(in crate::store) tenant: TenantNumber,
     /// The bytes that the value allocates, or would allocate after the call that is being checked.
     pub(in crate::store) bytes: u64,
     /// The largest size of the value that eviction could make room for.
@@ -135,7 +136,7 @@ impl SpaceMeter {
     }
 
     /// The part of [`SpaceMeter::uncounted_bytes_being_written`] that belongs to one tenant.
-    pub(in crate::store) fn uncounted_bytes_written_by_tenant(&self, tenant: u32) -> u64 {
+    pub(in crate::store) fn uncounted_bytes_written_by_tenant(&self, tenant: TenantNumber) -> u64 {
         self.sample_all_written_files()
             .iter()
             .filter(|sample| sample.growth.tenant == tenant)

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use super::SpaceMeter;
 use crate::error::Shortage;
+use crate::key::TenantNumber;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
@@ -57,10 +58,10 @@ impl UnevictableBytesTally {
     pub(in crate::store) fn from_totals(
         index: &Index,
         limit: CapacityLimit,
-        writer: Option<u32>,
+        writer: Option<TenantNumber>,
     ) -> UnevictableBytesTally {
         let with_retained = match limit.tenant() {
-            Some(number) => index.tenants().get(number as usize).map_or(0, |tenant| tenant.pinned_bytes),
+            Some(number) => index.try_tenant(number).map_or(0, |tenant| tenant.pinned_bytes),
             None => index.pinned_bytes(),
         };
         let reserves = match limit.tenant() {
@@ -123,7 +124,7 @@ impl UnevictableBytesTally {
 /// The operation that needs room.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct PutNeedingSpace {
-    pub(in crate::store) tenant: u32,
+    pub(in crate::store) tenant: TenantNumber,
     pub(in crate::store) replaces: Option<NodeId>,
 }
 
@@ -165,7 +166,7 @@ impl SpaceMeter {
     ) -> u64 {
         let of_tenant = self.unevictable_by_tenant(index, put, obstacle);
         let tenants = match limit.tenant() {
-            Some(number) => index.tenants().get(number as usize..=number as usize).unwrap_or_default(),
+            Some(number) => index.tenants().get(number.index()..=number.index()).unwrap_or_default(),
             None => &index.tenants(),
         };
         let mut bytes: u64 = tenants.iter().filter(|tenant| tenant.charged_bytes() > 0).map(of_tenant).sum();
@@ -187,7 +188,7 @@ impl SpaceMeter {
     fn bytes_granted_to_overwrites(
         &self,
         index: &Index,
-        tenant: u32,
+        tenant: TenantNumber,
         put: PutNeedingSpace,
         obstacle: UnevictableReason,
     ) -> u64 {
@@ -204,7 +205,7 @@ impl SpaceMeter {
     /// writer's own tenant is counted first and usually has enough, so few puts visit the other tenants.
     pub(in crate::store) fn can_evict_freely(&self, index: &Index, put: PutNeedingSpace, bytes: u64) -> bool {
         let unevictable = self.unevictable_by_tenant(index, put, UnevictableReason::Surplus);
-        let (earlier, from_writer) = index.tenants().split_at(put.tenant as usize);
+        let (earlier, from_writer) = index.tenants().split_at(put.tenant.index());
         let mut found_bytes = 0;
         for tenant in from_writer.iter().chain(earlier) {
             if tenant.charged_bytes() > tenant.pinned_bytes {
@@ -289,8 +290,8 @@ impl Index {
     }
 
     /// Whether a tenant's open files, deleted or not, would keep it above its quota if all its closed keys were evicted.
-    pub(super) fn holds_more_than_quota(&self, number: u32) -> bool {
-        let Some(tenant) = self.tenants().get(number as usize) else { return false };
+    pub(super) fn holds_more_than_quota(&self, number: TenantNumber) -> bool {
+        let Some(tenant) = self.try_tenant(number) else { return false };
         let exceeds = |bytes| self.exceeds_quota_with_deleted_files(number, bytes);
         if !exceeds(tenant.charged_bytes()) {
             return false;
@@ -310,7 +311,7 @@ impl Index {
         let mut kept_bytes = UnevictableBytesTally::from_totals(self, CapacityLimit::Quota, None)
             .unevictable(UnevictableReason::Protected);
         for (number, open_bytes) in self.unpinned_bytes_of(open) {
-            let Some(tenant) = self.tenants().get(number as usize) else { continue };
+            let Some(tenant) = self.try_tenant(number) else { continue };
             kept_bytes += (tenant.pinned_bytes + open_bytes).saturating_sub(tenant.protected_bytes());
         }
         self.charged().bytes.saturating_sub(kept_bytes)

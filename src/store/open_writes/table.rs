@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::staged_state::StagedState;
 use crate::config::limits;
 use crate::error::Kind;
+use crate::key::TenantNumber;
 use crate::store::disk::checksum::{ChecksumBeforeEdit, ChecksumComputedWithoutLock, StatedChecksum};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
@@ -70,7 +71,7 @@ pub(in crate::store) struct ValueBeingWritten {
     pub(in crate::store) state: Arc<StagedState>,
     pub(in crate::store) node: NodeId,
     /// The number of the tenant, for a staged value; `None` for an edit in place.
-    pub(in crate::store) staged_by: Option<u32>,
+    pub(in crate::store) staged_by: Option<TenantNumber>,
 }
 
 /// A published value that is open for writing.
@@ -267,7 +268,7 @@ impl OpenWriteTable {
     }
 
     /// The nodes of a tenant's staged values.
-    pub(in crate::store) fn staged_nodes_of_tenant(&self, tenant: u32) -> Vec<NodeId> {
+    pub(in crate::store) fn staged_nodes_of_tenant(&self, tenant: TenantNumber) -> Vec<NodeId> {
         self.written
             .lock()
             .staged

@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering;
 
 use super::Quotas;
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::os::FsSpace;
 use crate::store::counters::Reason;
 use crate::store::disk::free_space::{free_bytes_kept_by_eviction, free_inodes_kept_by_eviction};
@@ -33,14 +34,14 @@ pub(super) const RESERVATION_LIMIT_DIVISOR: u64 = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(in crate::store) enum CapacityLimit {
     /// The quota of the tenant with this number.
-    TenantQuota(u32),
+    TenantQuota(TenantNumber),
     Quota,
     MaxKeys,
     /// The disk's blocks, without those that `--min-free` leaves to other programs.
     DiskBytes,
     Inodes,
     /// A quota that the filesystem sets for the user of the tenant with this number.
-    OwnerQuota(u32),
+    OwnerQuota(TenantNumber),
 }
 
 impl CapacityLimit {
@@ -54,7 +55,7 @@ impl CapacityLimit {
         matches!(self, CapacityLimit::DiskBytes | CapacityLimit::Inodes | CapacityLimit::OwnerQuota(_))
     }
 
-    pub(in crate::store) fn tenant(self) -> Option<u32> {
+    pub(in crate::store) fn tenant(self) -> Option<TenantNumber> {
         if let CapacityLimit::TenantQuota(number) | CapacityLimit::OwnerQuota(number) = self {
             Some(number)
         } else {
@@ -104,7 +105,7 @@ impl CapacityLimit {
     pub(in crate::store) fn used_by_published_records(self, index: &Index) -> u64 {
         match self {
             CapacityLimit::TenantQuota(number) | CapacityLimit::OwnerQuota(number) => {
-                index.tenants().get(number as usize).map_or(0, |t| t.charged_bytes())
+                index.try_tenant(number).map_or(0, |t| t.charged_bytes())
             }
             _ if self.limits_disk_blocks_or_inodes() && index.attached.is_on_other_filesystem => {
                 self.amount_in(index.charged()).saturating_sub(self.amount_in(index.attached.served))
@@ -117,7 +118,7 @@ impl CapacityLimit {
     /// limits leave that out, because the disk's free space already accounts for the values being written.
     pub(in crate::store) fn used(self, index: &Index) -> u64 {
         match self {
-            CapacityLimit::TenantQuota(number) if (number as usize) < index.tenants().len() => {
+            CapacityLimit::TenantQuota(number) if (number.index()) < index.tenants().len() => {
                 index.bytes_against_tenant_quota(number)
             }
             CapacityLimit::Quota | CapacityLimit::MaxKeys => {
@@ -130,7 +131,7 @@ impl CapacityLimit {
     /// How much of a quota or of `--max-keys` is reserved by publications that are under way.
     pub(in crate::store) fn reserved_by_publications(self, index: &Index) -> u64 {
         match self.tenant() {
-            Some(number) => index.tenants().get(number as usize).map_or(0, |tenant| tenant.reserved_bytes),
+            Some(number) => index.try_tenant(number).map_or(0, |tenant| tenant.reserved_bytes),
             None => self.amount_in(index.reserved()),
         }
     }
@@ -206,9 +207,7 @@ impl Quotas {
     /// `u64::MAX`.
     pub(in crate::store) fn eviction_goal_of(&self, index: &Index, limit: CapacityLimit) -> EvictionGoal {
         let size = match limit {
-            CapacityLimit::TenantQuota(number) => {
-                index.tenants().get(number as usize).and_then(|t| t.quota_bytes)
-            }
+            CapacityLimit::TenantQuota(number) => index.try_tenant(number).and_then(|t| t.quota_bytes),
             CapacityLimit::Quota => Some(self.quota_bytes()),
             CapacityLimit::OwnerQuota(number) => self.learned_sizes.bytes_of(Some(number)),
             CapacityLimit::MaxKeys => self.base.settings.quota.max_keys,
@@ -223,7 +222,7 @@ impl Quotas {
     pub(in crate::store) fn eviction_goals_for_tenant(
         &self,
         index: &Index,
-        tenant: u32,
+        tenant: TenantNumber,
     ) -> [EvictionGoal; 5] {
         [
             CapacityLimit::TenantQuota(tenant),
@@ -237,14 +236,14 @@ impl Quotas {
 
     /// The usage above which background eviction starts for a limit. For a tenant that never evicts, it is the whole quota.
     pub(in crate::store) fn background_eviction_threshold(&self, index: &Index, level: EvictionGoal) -> u64 {
-        let tenant = level.limit.tenant().and_then(|number| index.tenants().get(number as usize));
+        let tenant = level.limit.tenant().and_then(|number| index.try_tenant(number));
         let kept =
             tenant.map_or(0, |t| if t.never_evicts() { level.size } else { t.reserve_bytes.min(level.size) });
         percent(level.size, self.base.settings.quota.high_percent).max(kept)
     }
 
     /// Returns whether any limit that applies to a tenant is above its high watermark, so that background eviction is due.
-    pub(in crate::store) fn is_above_high_watermark(&self, index: &Index, tenant: u32) -> bool {
+    pub(in crate::store) fn is_above_high_watermark(&self, index: &Index, tenant: TenantNumber) -> bool {
         self.eviction_goals_for_tenant(index, tenant).into_iter().any(|level| {
             level.limit.used_by_published_records(index) > self.background_eviction_threshold(index, level)
         })

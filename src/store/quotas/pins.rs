@@ -77,6 +77,7 @@ use std::sync::Arc;
 use super::Quotas;
 use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
+use crate::key::TenantNumber;
 use crate::os;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::tenant_entry::TenantEntry;
@@ -92,9 +93,8 @@ pub(in crate::store) enum CountedPins {
 
 impl CountedPins {
     /// The counted bytes of a tenant, or for `None` of the store.
-    pub(super) fn bytes(self, index: &Index, tenant: Option<u32>) -> u64 {
-        let pinned =
-            tenant.map_or(index.pinned_bytes(), |number| index.tenants()[number as usize].pinned_bytes);
+    pub(super) fn bytes(self, index: &Index, tenant: Option<TenantNumber>) -> u64 {
+        let pinned = tenant.map_or(index.pinned_bytes(), |number| index.tenant(number).pinned_bytes);
         if self == CountedPins::Pins { pinned - index.retentions.usage(tenant).bytes } else { pinned }
     }
 }
@@ -124,7 +124,7 @@ impl Quotas {
             return Ok(());
         }
         let index = self.base.index.lock();
-        if index.tenants()[tenant_epoch.number as usize].never_evicts() {
+        if index.tenant(tenant_epoch.number).never_evicts() {
             // A tenant that never evicts has its whole quota reserved, so its pins take nothing more from other tenants.
             return Ok(());
         }
@@ -143,7 +143,12 @@ impl Quotas {
 
     /// The limit on a tenant's pins: half of what other tenants' pins leave of the store's quota, or nine tenths if it is the
     /// only tenant.
-    pub(in crate::store) fn max_pinned_bytes(&self, index: &Index, number: u32, counted: CountedPins) -> u64 {
+    pub(in crate::store) fn max_pinned_bytes(
+        &self,
+        index: &Index,
+        number: TenantNumber,
+        counted: CountedPins,
+    ) -> u64 {
         let is_other = |t: &TenantEntry| {
             t.live
                 && t.home.number != number
@@ -178,7 +183,7 @@ impl Quotas {
             let Some(node) = index.linked(id).ok().filter(|_| index.is_pinned_for_ever(id)) else {
                 return Ok(());
             };
-            let tenant = &index.tenants()[node.tenant as usize];
+            let tenant = index.tenant(node.tenant);
             let more_bytes = bytes.saturating_sub(node.bytes());
             let pinned = CountedPins::Pins.bytes(&index, Some(node.tenant)).saturating_add(more_bytes);
             if more_bytes > 0

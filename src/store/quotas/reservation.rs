@@ -2,6 +2,7 @@
 
 use super::Quotas;
 use crate::error::{Error, Kind, Result};
+use crate::key::TenantNumber;
 use crate::store::index::Index;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::tenant_entry::Usage;
@@ -21,7 +22,7 @@ pub(in crate::store) struct SpaceRequest {
 /// Space promised to one publication. Dropping it releases the space, so keep it until the index counts the value.
 pub(in crate::store) struct Reservation<'a> {
     lock: &'a CheckedIndexLock,
-    tenant: u32,
+    tenant: TenantNumber,
     bytes: u64,
     keys: u64,
 }
@@ -32,7 +33,7 @@ impl<'a> Reservation<'a> {
     pub(in crate::store) fn new(
         lock: &'a CheckedIndexLock,
         index: &mut Index,
-        tenant: u32,
+        tenant: TenantNumber,
         Usage { bytes, keys }: Usage,
     ) -> Self {
         index.begin_reservation(tenant, Usage { bytes, keys });
@@ -54,7 +55,7 @@ impl<'a> Reservation<'a> {
 #[derive(Debug)]
 #[must_use]
 pub(in crate::store) struct StagedValueReservation {
-    tenant: u32,
+    tenant: TenantNumber,
     bytes: u64,
     keys: u64,
 }
@@ -82,11 +83,11 @@ impl Quotas {
     /// the caller may hold a key's lock.
     pub(in crate::store) fn reserve_for_attributes(
         &self,
-        number: u32,
+        number: TenantNumber,
         bytes: u64,
     ) -> Result<Option<Reservation<'_>>> {
         let mut index = self.base.index.lock();
-        let tenant = &index.tenants()[number as usize];
+        let tenant = index.tenant(number);
         if bytes == 0 || !tenant.never_evicts() {
             return Ok(None);
         }

@@ -6,6 +6,7 @@ use super::reservation::SpaceRequest;
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
+use crate::key::TenantNumber;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::ROOT;
 use crate::store::index::tenant_entry::Usage;
@@ -43,7 +44,9 @@ impl Quotas {
     ) -> Result<()> {
         self.sample_disk(0)?;
         let index = self.base.index.lock();
-        for level in self.eviction_goals_for_tenant(&index, tenant_epoch.map_or(u32::MAX, |of| of.number)) {
+        for level in
+            self.eviction_goals_for_tenant(&index, tenant_epoch.map_or(TenantNumber::NONE, |of| of.number))
+        {
             let more = level.limit.amount_in(more);
             let used = level.limit.used(&index);
             let high = self.background_eviction_threshold(&index, level);

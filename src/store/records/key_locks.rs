@@ -5,6 +5,7 @@
 
 use crate::at_once::require_waiting_allowed;
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::key::{Digest, RecordKind};
 use crate::store::disk::record_file::RecordPath;
 use crate::store::epoch::home::TenantEpoch;
@@ -25,7 +26,7 @@ enum LockTarget {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct KeyLockRequest {
-    tenant: u32,
+    tenant: TenantNumber,
     cover: LockTarget,
 }
 
@@ -170,7 +171,7 @@ mod tests {
     use super::*;
     use crate::key::Tenant;
 
-    fn keys(tenant: u32, names: [&str; 2]) -> KeyLockRequest {
+    fn keys(tenant: TenantNumber, names: [&str; 2]) -> KeyLockRequest {
         let name = Tenant::new(b"t").unwrap();
         KeyLockRequest {
             tenant,
@@ -182,16 +183,17 @@ mod tests {
     fn a_lock_waits_only_for_earlier_ones_on_its_own_keys() {
         let locks = KeyLocks::default();
         let is_free = |lock| locks.enqueue_request(lock).1;
-        let _held = locks.acquire_blocking(keys(1, ["a", "b"]));
-        assert!(!is_free(keys(1, ["c", "b"])) && is_free(keys(1, ["c", "d"])));
+        let _held = locks.acquire_blocking(keys(TenantNumber(1), ["a", "b"]));
+        assert!(!is_free(keys(TenantNumber(1), ["c", "b"])) && is_free(keys(TenantNumber(1), ["c", "d"])));
         let (rename, is_granted) =
-            locks.enqueue_request(KeyLockRequest { tenant: 1, cover: LockTarget::All });
+            locks.enqueue_request(KeyLockRequest { tenant: TenantNumber(1), cover: LockTarget::All });
         assert!(!is_granted);
-        assert!(!is_free(keys(1, ["c", "d"])), "later locks do not starve a directory rename");
+        assert!(!is_free(keys(TenantNumber(1), ["c", "d"])), "later locks do not starve a directory rename");
         assert!(
-            is_free(keys(2, ["a", "b"])) && is_free(KeyLockRequest { tenant: 2, cover: LockTarget::All })
+            is_free(keys(TenantNumber(2), ["a", "b"]))
+                && is_free(KeyLockRequest { tenant: TenantNumber(2), cover: LockTarget::All })
         );
         drop(rename);
-        assert!(is_free(keys(1, ["c", "d"])));
+        assert!(is_free(keys(TenantNumber(1), ["c", "d"])));
     }
 }

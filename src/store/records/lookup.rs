@@ -131,7 +131,7 @@ impl Records {
     pub(in crate::store) fn find_key(&self, tenant: &Tenant, key: &Key) -> Result<Option<NodeId>> {
         let tenant_epoch = self.tenant_epoch(tenant)?;
         let index = self.base.index.lock();
-        let entry = &index.tenants()[tenant_epoch.number as usize];
+        let entry = index.tenant(tenant_epoch.number);
         let pathless = index.entry(entry.unspelled.slot(), key.as_bytes());
         Ok(pathless.or_else(|| index.entry_at_path(entry.node, key)))
     }
@@ -139,7 +139,7 @@ impl Records {
     /// Finds the node that has the key and kind of `place`; [`NOWHERE`] if there is none.
     pub(in crate::store) fn node_at(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> NodeId {
         let index = self.base.index.lock();
-        let Some(tenant) = index.tenants().get(tenant_epoch.number as usize) else { return NOWHERE };
+        let Some(tenant) = index.try_tenant(tenant_epoch.number) else { return NOWHERE };
         let at_path = index.entry_at_path(tenant.node, &place.key);
         let found = [at_path, index.entry(tenant.unspelled.slot(), place.key.as_bytes())];
         let is_it = |id: &NodeId| index.at(id.slot()).kind == place.kind;

@@ -18,7 +18,7 @@ impl Records {
         crate::at_once::require_blocking_allowed("a sync")?;
         let (attr, limits) = {
             let index = self.base.index.lock();
-            let tenant = &index.tenants()[tenant_epoch.number as usize];
+            let tenant = index.tenant(tenant_epoch.number);
             (index.dir(tenant.node)?.attr, TenantLimits::of(tenant))
         };
         log::warn!(

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use crate::config::{DeclaredSettings, TenantEviction, Writes, format_size};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
+use crate::key::TenantNumber;
 use crate::os::{self, Dir, XattrMode};
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::TenantEntry;
@@ -163,7 +164,7 @@ fn read_limit_xattr<T: FromStr>(top: &Dir, tenant: &Tenant, name: &str, what: &s
 
 impl Index {
     /// The sum of the bytes that are guaranteed to tenants, except tenant `number`.
-    pub(in crate::store) fn guaranteed_bytes_except(&self, number: Option<u32>) -> u64 {
+    pub(in crate::store) fn guaranteed_bytes_except(&self, number: Option<TenantNumber>) -> u64 {
         let others = self.tenants().iter().filter(|t| t.live && Some(t.home.number) != number);
         others.map(TenantEntry::guaranteed_bytes).fold(0, u64::saturating_add)
     }

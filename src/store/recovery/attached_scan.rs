@@ -9,6 +9,7 @@ use super::bulk_load::{ScannedRecord, ScannedRecordBatch};
 use super::order_file::SavedEvictionRank;
 use crate::error::{Kind, Result};
 use crate::format::legacy::Pack;
+use crate::key::TenantNumber;
 use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
 use crate::store::disk::ended::ATTACHED_INODE;
@@ -30,7 +31,7 @@ const MOST_LOGGED_REJECTIONS: u64 = 100;
 pub(in crate::store) struct LegacyDirScanResult {
     batches: BTreeMap<Tenant, ScannedRecordBatch>,
     /// The usage of tenants that are being removed, by tenant number. Their keys are counted but get no nodes.
-    hidden: BTreeMap<u32, Usage>,
+    hidden: BTreeMap<TenantNumber, Usage>,
     /// Keys whose legacy file is outdated and must be deleted, because the store has its own record of the key.
     stale: BTreeSet<(Tenant, Key)>,
     /// Legacy files hidden by another legacy file of the same key.

@@ -185,7 +185,7 @@ fn add_missing_parent_dirs_to_index(
     let ScannedRecordBatch { tenant_epoch, keys, values, .. } = batch;
     let now = Timespec::now();
     let mut last_path: &[u8] = &[];
-    let mut last_parent = index.tenants()[tenant_epoch.number as usize].node;
+    let mut last_parent = index.tenant(tenant_epoch.number).node;
     for rows in values.chunks_mut(KEYS_PER_PROGRESS_REPORT) {
         for row in &mut *rows {
             let key = row.key(keys);
@@ -257,7 +257,7 @@ fn ensure_ancestor_directories(
     own: Option<&ScannedDirectory>,
 ) -> Result<Option<NodeId>> {
     let Some(path) = key.path() else { return Ok(None) };
-    let mut at = index.tenants()[tenant_epoch.number as usize].node;
+    let mut at = index.tenant(tenant_epoch.number).node;
     let mut parts = path.peekable();
     while let Some(part) = parts.next() {
         match (index.entry(at.slot(), part), parts.peek().is_none(), own) {
@@ -266,7 +266,7 @@ fn ensure_ancestor_directories(
             (None, false, _) => {
                 at = add_directory_without_record(index, at, part)?;
                 // The directory may have lost a record that closed it.
-                index.dir_mut(at)?.attr.mode &= !index.tenants()[tenant_epoch.number as usize].denied_bits;
+                index.dir_mut(at)?.attr.mode &= !index.tenant(tenant_epoch.number).denied_bits;
             }
             (None, true, Some(ScannedDirectory { row, attr })) => {
                 raise_mtime(index, at, attr.mtime)?;
@@ -283,7 +283,7 @@ fn link_value(
     row: &CompactScannedRecord,
     key: &Key,
 ) -> Result<()> {
-    let pathless_dir = index.tenants()[batch.tenant_epoch.number as usize].unspelled;
+    let pathless_dir = index.tenant(batch.tenant_epoch.number).unspelled;
     let id = match key.path().and_then(Iterator::last) {
         Some(name) if index.entry(row.parent, name).is_none() => {
             link_recovered_node(index, index.id_of(row.parent), name, row, None)?

@@ -30,9 +30,7 @@ impl Recovery {
         if is_closed && record.payload_bytes == os::stat(&file)?.size_bytes {
             let rename = || self.base.disk.staging().rename(name, &shard, &file_name, RenameHow::Replace);
             self.base.disk.spare_blocks().release_and_retry_if_disk_full(rename)?;
-        } else if !record.pinned
-            && !self.base.index.lock().tenants()[tenant_epoch.number as usize].never_evicts()
-        {
+        } else if !record.pinned && !self.base.index.lock().tenant(tenant_epoch.number).never_evicts() {
             shard.unlink(&file_name)?;
         }
         shard.sync()

@@ -264,7 +264,7 @@ impl Recovery {
         let trash_bytes = index.trash_bytes();
         let mut plan = CheckpointPlan { trash_bytes, ..CheckpointPlan::default() };
         plan.tenants.resize(index.tenants().len(), None);
-        let tenants = || live.iter().map(|tenant| &index.tenants()[tenant.number as usize]);
+        let tenants = || live.iter().map(|tenant| index.tenant(tenant.number));
         tenants().try_for_each(|tenant| plan.add_tenant(index, tenant))?;
         let tops = tenants().map(|tenant| tenant.node).chain(tenants().map(|tenant| tenant.unspelled));
         plan.numbers.extend(tops.map(NodeId::slot).zip(0..));
@@ -303,7 +303,7 @@ impl CheckpointPlan {
         let shards = home.dir.entries()?.len() as u32;
         let keys = usage.keys - hidden.keys;
         let bytes = usage.bytes - hidden.bytes;
-        self.tenants[home.number as usize] = Some(tenant.clone());
+        self.tenants[home.number.index()] = Some(tenant.clone());
         self.parts.push(TenantPart { tenant, epoch, shards, keys, bytes });
         self.keys += keys;
         self.trash_bytes = self.trash_bytes.filter(|_| !has_hidden);
@@ -328,7 +328,7 @@ impl CheckpointPlan {
     }
 
     fn tenant_of(&self, node: &Node) -> Option<&Tenant> {
-        self.tenants.get(node.tenant as usize)?.as_ref()
+        self.tenants.get(node.tenant.index())?.as_ref()
     }
 
     fn directory_number_in_checkpoint(&self, dir: Slot) -> Result<u32> {

@@ -9,6 +9,7 @@ use super::StatusReporter;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
+use crate::key::TenantNumber;
 use crate::scope::Audience;
 use crate::store::counting::counters::{Counters, Reason};
 use crate::store::counting::refusals::RefusalCounts;
@@ -166,7 +167,7 @@ impl StatusReporter {
         status.keys = status.tenants.iter().map(|t| t.keys).sum();
         status.staged_bytes =
             homes.iter().map(|home| self.meter.uncounted_bytes_written_by_tenant(home.number)).sum();
-        let pinned = |number: u32| self.base.index.lock().tenants()[number as usize].pinned_bytes;
+        let pinned = |number: TenantNumber| self.base.index.lock().tenant(number).pinned_bytes;
         status.pinned_bytes = homes.iter().map(|home| pinned(home.number)).sum();
         if let Some(own) = audience.own_tenant() {
             status.quota_bytes = self.quotas.usage(Some(own)).2;

@@ -7,6 +7,7 @@ use super::SpaceAllocator;
 use crate::at_once::require_blocking_allowed;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result, Shortage};
+use crate::key::TenantNumber;
 use crate::os::FsSpace;
 use crate::scope::Scope;
 use crate::store::disk::free_space::{free_bytes_kept_by_eviction, nearly_full_threshold_bytes};
@@ -66,7 +67,7 @@ impl SpaceAllocator {
     /// Runs a write of `bytes`. If the filesystem refuses it although it showed room, evicts and tries again.
     pub(crate) fn write_with_evict_and_retry(
         &self,
-        tenant: u32,
+        tenant: TenantNumber,
         bytes: u64,
         write: impl Fn() -> Result<()>,
     ) -> Result<()> {
@@ -82,7 +83,7 @@ impl SpaceAllocator {
 
     /// Evicts before a write that could fill the disk, so that a writer who is faster than background eviction does not
     /// lose a value that fits. Nothing is evicted for a tenant whose open files cause the shortage.
-    pub(crate) fn evict_before_write_if_disk_low(&self, tenant: u32, bytes: u64) {
+    pub(crate) fn evict_before_write_if_disk_low(&self, tenant: TenantNumber, bytes: u64) {
         if !self.could_fill_disk(bytes)
             || self
                 .meter
@@ -133,7 +134,7 @@ impl SpaceAllocator {
 
     /// Evicts until the disk has room for an allocation of `bytes`. Fails without evicting if even evicting every
     /// eligible key would not free enough.
-    pub(in crate::store) fn evict_for_allocation(&self, tenant: u32, bytes: u64) -> Result<()> {
+    pub(in crate::store) fn evict_for_allocation(&self, tenant: TenantNumber, bytes: u64) -> Result<()> {
         let deadline = Instant::now() + limits::PUT_FREE_SPACE_TIMEOUT;
         loop {
             let space = self.sample_free_space_for_allocation(bytes, deadline)?;
@@ -263,7 +264,7 @@ impl SpaceAllocator {
     /// one key at first, and twice as many each time.
     pub(in crate::store) fn run_with_evict_and_retry<T>(
         &self,
-        tenant: u32,
+        tenant: TenantNumber,
         mut run: impl FnMut() -> Result<T>,
     ) -> Result<T> {
         for attempt in 0..limits::ROOM_TRIES {
@@ -290,7 +291,7 @@ impl SpaceAllocator {
     /// if the step may free space, as O_TRUNC does: it may then use the spare blocks that are kept for a full disk.
     pub(in crate::store) fn retry_with_eviction_and_spare_blocks<T>(
         &self,
-        tenant: u32,
+        tenant: TenantNumber,
         may_free: bool,
         run: impl Fn() -> Result<T>,
     ) -> Result<T> {

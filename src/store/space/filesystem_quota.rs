@@ -20,6 +20,7 @@ use super::SpaceAllocator;
 use crate::at_once::require_blocking_allowed;
 use crate::config::limits;
 use crate::error::{Error, Result};
+use crate::key::TenantNumber;
 use crate::store::eviction::admission::EvictionOutcome;
 use crate::store::eviction::victims::EvictionRequester;
 use crate::store::index::Index;
@@ -33,7 +34,7 @@ impl SpaceAllocator {
     /// Runs a step of a tenant's operation. If a quota of the filesystem refuses it, evicts and retries.
     pub(crate) fn run_with_eviction_on_filesystem_quota<T>(
         &self,
-        tenant: u32,
+        tenant: TenantNumber,
         mut run: impl FnMut() -> Result<T>,
     ) -> Result<T> {
         let is_refused = |done: &Result<T>| done.as_ref().is_err_and(Error::is_filesystem_quota);
@@ -108,13 +109,13 @@ impl SpaceAllocator {
 
     /// The limit to evict for after a quota of the filesystem has refused a write of tenant `writer`. For a user's quota,
     /// that is the limit of the user's tenant with the most evictable bytes.
-    fn limit_to_evict_after_quota_refusal(&self, index: &Index, writer: u32) -> CapacityLimit {
+    fn limit_to_evict_after_quota_refusal(&self, index: &Index, writer: TenantNumber) -> CapacityLimit {
         if self.base.disk.records_share_one_filesystem_quota() {
             return CapacityLimit::DiskBytes;
         }
         let owner = |tenant: &TenantEntry| index.dir(tenant.node).ok().map(|dir| dir.attr.uid);
         // A tenant directory that root owns says nothing about which user writes in it.
-        let user = index.tenants().get(writer as usize).and_then(owner).filter(|uid| *uid != 0);
+        let user = index.try_tenant(writer).and_then(owner).filter(|uid| *uid != 0);
         let of_user = index.tenants().iter().filter(|tenant| user.is_some() && owner(tenant) == user);
         let largest =
             of_user.max_by_key(|tenant| tenant.charged_bytes().saturating_sub(tenant.protected_bytes()));

@@ -33,7 +33,7 @@ impl SpaceAllocator {
                 self.limit_state_for_put(&index, *level, put, adds, queued.queue_position())
             };
             let states = Vec::from_iter(levels.iter().flatten().map(state_under));
-            let has_reserve = index.tenants()[put.tenant as usize].reserve_bytes > 0;
+            let has_reserve = index.tenant(put.tenant).reserve_bytes > 0;
             let Some((state, remedy)) = next_limit_and_remedy(&states, adds.bytes, has_reserve) else {
                 queued.leave_queue_as_admitted(&mut index);
                 return Ok(admit(&mut index));
@@ -87,7 +87,7 @@ impl SpaceAllocator {
             let level = level.with_target_leaving_free(&index, bytes, bytes.saturating_mul(2));
             self.limit_state_for_put(&index, level, put, adds, PutQueuePosition::LAST)
         });
-        let has_reserve = index.tenants()[put.tenant as usize].reserve_bytes > 0;
+        let has_reserve = index.tenant(put.tenant).reserve_bytes > 0;
         drop(index);
         match next_limit_and_remedy(&states, bytes, has_reserve) {
             Some((state, remedy)) if self.is_put_sure_to_fail(state, remedy, put, adds) => {
@@ -124,7 +124,7 @@ impl SpaceAllocator {
         let tally = |limit, size: u64| {
             self.meter.tally_unevictable_bytes(index, limit, put, size.saturating_sub(bytes))
         };
-        let reserve_bytes = index.tenants()[put.tenant as usize].guaranteed_bytes();
+        let reserve_bytes = index.tenant(put.tenant).guaranteed_bytes();
         let reserve = (may_be_blocked && limit == CapacityLimit::Quota && reserve_bytes > 0).then(|| {
             WriterReserveState {
                 bytes: reserve_bytes,
@@ -199,7 +199,7 @@ impl SpaceAllocator {
                 UnevictableBytesTally::from_totals(&self.base.index.lock(), level.limit, Some(put.tenant));
             return error.for_lack_of(kept.shortage(adds.bytes, level.size));
         };
-        let tenant = self.base.index.lock().tenants()[number as usize].home.tenant.clone();
+        let tenant = self.base.index.lock().tenant(number).home.tenant.clone();
         let why = format!(
             "the value does not fit the quota of {} bytes of tenant {tenant}, {UNEVICTABLE_DATA_MESSAGE_PART}",
             level.size

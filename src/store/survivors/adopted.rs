@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::InheritedOpenFileTracker;
 use super::descriptors::{Descriptors, FuseConnectionAndInode};
 use crate::error::Result;
+use crate::key::TenantNumber;
 use crate::key::{RecordKind, Tenant};
 use crate::os;
 use crate::store::index::{NodeId, ROOT};
@@ -143,7 +144,7 @@ impl InheritedOpenFileTracker {
     /// Starts tracking an inherited open file that is no key's record. `tenant` is its tenant's number, if that is known.
     pub(super) fn adopt_unlinked(
         &self,
-        tenant: Option<u32>,
+        tenant: Option<TenantNumber>,
         file: File,
         holders: FuseInodesHoldingFileOpen,
         access: InheritedFileAccessMode,
@@ -155,7 +156,8 @@ impl InheritedOpenFileTracker {
         let file = Arc::new(if is_written { os::reopen_to_write(&file)? } else { file });
         let id = {
             let mut index = self.base.index.lock();
-            let id = index.add_pending(ROOT, b"", tenant.unwrap_or(u32::MAX), RecordKind::File, None);
+            let id =
+                index.add_pending(ROOT, b"", tenant.unwrap_or(TenantNumber::NONE), RecordKind::File, None);
             index.add_writers(id, is_written.into())?;
             id
         };

@@ -12,6 +12,7 @@ use super::adopted::{FuseInodesHoldingFileOpen, InheritedFileAccessMode};
 use super::descriptors::{ReadableStagedFileXattr, has_open_for_reading_lock};
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
+use crate::key::TenantNumber;
 use crate::key::{Key, Tenant};
 use crate::os::{self, FileHandle};
 use crate::scope::Scope;
@@ -63,7 +64,7 @@ impl InheritedOpenFileTracker {
             let tenant_epoch =
                 Tenant::new(name.as_bytes()).and_then(|tenant| self.records.tenant_epoch(&tenant));
             let handle = FileHandle::from_bytes(&handle);
-            let tenant = tenant_epoch.map_or(u32::MAX, |tenant_epoch| tenant_epoch.number);
+            let tenant = tenant_epoch.map_or(TenantNumber::NONE, |tenant_epoch| tenant_epoch.number);
             found.lent.push(MaybeOpenDeletedRecord { handle, tenant, node: NOWHERE });
         }
         let mut missed = 0;
@@ -190,7 +191,7 @@ impl InheritedOpenFileTracker {
         &self,
         file: File,
         holders: FuseInodesHoldingFileOpen,
-        tenants: &HashMap<u64, u32>,
+        tenants: &HashMap<u64, TenantNumber>,
     ) -> Result<()> {
         let record = record_of(&file);
         if let Some((id, record)) = self.linked_node_of_record(&file).zip(record.as_ref()) {

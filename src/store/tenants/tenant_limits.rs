@@ -57,7 +57,7 @@ impl TenantEditor {
     pub(in crate::store) fn check_tenant_limits(&self, tenant: &Tenant, limits: TenantLimits) -> Result<()> {
         let number = self.records.tenant_epoch(tenant)?.number;
         let index = self.base.index.lock();
-        let entry = &index.tenants()[number as usize];
+        let entry = index.tenant(number);
         let old = TenantLimits::of(entry);
         let pinned = entry.pinned_bytes;
         let used = index.quota_usage_in_eviction_mode(number, limits.evict);

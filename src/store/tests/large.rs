@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use super::*;
 use crate::config::limits;
 use crate::format::renamed_directory::{DirectoryRename, Target};
+use crate::key::TenantNumber;
 use crate::os::Timespec;
 use crate::store::index::expiry::KeyExpiryData;
 use crate::store::index::victims::Search;
@@ -54,12 +55,12 @@ impl Large {
         assert!((1..MOST_ACCESSES).contains(&accesses), "{work}: {accesses} accesses under one hold");
     }
 
-    fn number(&self, dir: NodeId) -> u32 {
+    fn number(&self, dir: NodeId) -> TenantNumber {
         self.bench.index.lock().at(dir.slot()).tenant
     }
 
     /// Repeats a search for a victim until it has an answer.
-    fn victim(&self, tenant: Option<u32>) -> Search {
+    fn victim(&self, tenant: Option<TenantNumber>) -> Search {
         let mut searches = (0..KEYS).map(|_| self.bench.index.lock().victim_of(tenant, None, &[]));
         searches.find(|search| *search != Search::Again).expect("the search gets nowhere")
     }

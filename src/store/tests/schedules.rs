@@ -171,8 +171,8 @@ fn a_lease_that_no_removal_waits_for_is_found() {
     let other_fence = |store: &Arc<Store>| {
         let tenant_epoch = store.records.tenant_epoch_of(default_dir(store)).unwrap();
         let tenant_epoch = tenant_epoch.with_fence(Fence::new(tenant_epoch.epoch));
-        let number = tenant_epoch.number as usize;
-        store.index.lock().change_tenant(number as u32, |tenant| tenant.home = Arc::new(tenant_epoch));
+        let number = tenant_epoch.number;
+        store.index.lock().change_tenant(number, |tenant| tenant.home = Arc::new(tenant_epoch));
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);

@@ -291,7 +291,7 @@ impl KeyTree {
     /// The directory node that holds a tenant's pathless keys, which no path can name.
     pub(crate) fn directory_for_non_path_keys(&self, tenant: &Tenant) -> Result<NodeId> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(self.base.index.lock().tenants()[tenant_epoch.number as usize].unspelled)
+        Ok(self.base.index.lock().tenant(tenant_epoch.number).unspelled)
     }
 
     /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the directory that

@@ -66,7 +66,7 @@ impl KeyTree {
     /// The directory node of a tenant.
     pub(crate) fn tenant_node(&self, tenant: &Tenant) -> Result<NodeId> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(self.base.index.lock().tenants()[tenant_epoch.number as usize].node)
+        Ok(self.base.index.lock().tenant(tenant_epoch.number).node)
     }
 
     /// Finds the tenant whose directory node has this slot of the index.
@@ -86,6 +86,6 @@ impl KeyTree {
     /// A tenant's own limits.
     pub(crate) fn tenant_limits(&self, tenant: &Tenant) -> Result<TenantLimits> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(TenantLimits::of(&self.base.index.lock().tenants()[tenant_epoch.number as usize]))
+        Ok(TenantLimits::of(&self.base.index.lock().tenant(tenant_epoch.number)))
     }
 }

@@ -232,13 +232,7 @@ impl WriteWatch {
                 self.meter.count_shrinkage(sample);
                 continue;
             }
-            let quota = self
-                .base
-                .index
-                .lock()
-                .tenants()
-                .get(sample.growth.tenant as usize)
-                .and_then(|t| t.quota_bytes);
+            let quota = self.base.index.lock().try_tenant(sample.growth.tenant).and_then(|t| t.quota_bytes);
             if !sample.growth.is_granted && quota.is_some_and(|quota| edited[&sample.growth.tenant] > quota) {
                 continue;
             }

@@ -7,6 +7,7 @@ use super::ValueWriter;
 use crate::error::{Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
+use crate::key::TenantNumber;
 use crate::os::{self, XattrMode};
 use crate::store::index::NodeId;
 use crate::store::space::growth::Allocation;
@@ -18,7 +19,7 @@ impl ValueWriter {
     /// run one at a time, and each first checks the quotas against all open files.
     pub(crate) fn allocate(&self, id: NodeId, file: &File, is_edited: bool, range: Allocation) -> Result<()> {
         let Allocation { mode, offset, length } = range;
-        let tenant = self.base.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
+        let tenant = self.base.index.lock().get(id).map_or(TenantNumber::NONE, |node| node.tenant);
         let allocate = || {
             self.capacity
                 .run_with_eviction_on_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length))
@@ -48,7 +49,7 @@ impl ValueWriter {
             // A node that is gone will not be published, and needs no space for metadata.
             let Ok(node) = index.get(id) else { return Ok(()) };
             let Ok(key) = index.key_of(id.slot()) else { return Ok(()) };
-            (Arc::clone(&index.tenants()[node.tenant as usize].home), key)
+            (Arc::clone(&index.tenant(node.tenant).home), key)
         };
         let record = Record { checksum: Some(0), ..tenant_epoch.new_record_metadata(RecordKind::File, key) };
         match self.base.disk.write_attribute(file, record::XATTR, &record.encode()?, XattrMode::Create) {

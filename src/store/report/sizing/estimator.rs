@@ -17,6 +17,7 @@ use super::tally::{
     ActualAndSimulatedMisses, HitMissCounts, HitRatioEstimatesByQuota, SIMULATED_QUOTA_FACTORS,
 };
 use crate::config::{EvictOptions, PolicyName};
+use crate::key::TenantNumber;
 use crate::store::evict::{self, Slot};
 
 /// The most keys in the sample. With more, the sampling rate is halved.
@@ -29,7 +30,7 @@ const MIN_SAMPLED_KEYS: usize = MAX_SAMPLED_KEYS / 16;
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct KeyUse {
     pub(in crate::store) digest: u64,
-    pub(in crate::store) tenant: u32,
+    pub(in crate::store) tenant: TenantNumber,
     /// The bytes that the value counts against the quotas.
     pub(in crate::store) bytes: u64,
     /// The bytes that the store and the tenant may hold before eviction.
@@ -40,7 +41,7 @@ pub(in crate::store) struct KeyUse {
 /// A key that at least one simulated store holds.
 struct SampledKey {
     slot: Slot,
-    tenant: u32,
+    tenant: TenantNumber,
     last: LastUse,
 }
 
@@ -62,7 +63,7 @@ pub(in crate::store) struct HitRatioEstimator {
     free_slots: Vec<Slot>,
     miniatures: [SimulatedStore; SIMULATED_QUOTA_FACTORS.len()],
     store: HitMissCounts,
-    tenants: HashMap<u32, HitMissCounts>,
+    tenants: HashMap<TenantNumber, HitMissCounts>,
 }
 
 tables!(HitRatioEstimator { keys, free_slots, miniatures, tenants });
@@ -163,7 +164,7 @@ impl HitRatioEstimator {
     }
 
     /// Drops a tenant's sampled keys and counts, after a removal.
-    pub(super) fn forget_tenant(&mut self, tenant: u32) {
+    pub(super) fn forget_tenant(&mut self, tenant: TenantNumber) {
         // A global removal calls this for each tenant, and most have nothing in the sample.
         if self.miniatures.iter().any(|miniature| miniature.used_by(Some(tenant)) > 0) {
             self.drop_keys(|_, key| key.tenant == tenant);
@@ -175,7 +176,7 @@ impl HitRatioEstimator {
     /// The estimates of a tenant, or of the store.
     pub(in crate::store) fn estimates(
         &self,
-        tenant: Option<u32>,
+        tenant: Option<TenantNumber>,
         quota_bytes: u64,
     ) -> HitRatioEstimatesByQuota {
         let tally = tenant.map_or(Some(&self.store), |tenant| self.tenants.get(&tenant));
@@ -183,14 +184,18 @@ impl HitRatioEstimator {
     }
 
     /// Drops a tenant's counts, or with `None` all counts, since they were made under another quota.
-    pub(super) fn reset_counts_after_quota_change(&mut self, tenant: Option<u32>) {
+    pub(super) fn reset_counts_after_quota_change(&mut self, tenant: Option<TenantNumber>) {
         match tenant {
             Some(tenant) => drop(self.tenants.remove(&tenant)),
             None => (self.store, self.tenants) = Default::default(),
         }
     }
 
-    pub(in crate::store) fn save(&self, names: BTreeMap<u32, String>, quota_bytes: u64) -> SavedEstimator {
+    pub(in crate::store) fn save(
+        &self,
+        names: BTreeMap<TenantNumber, String>,
+        quota_bytes: u64,
+    ) -> SavedEstimator {
         SavedEstimator {
             quota_bytes,
             zero_bits: self.zero_bits,
@@ -205,12 +210,12 @@ impl HitRatioEstimator {
     pub(in crate::store) fn restore(
         &mut self,
         saved: &SavedEstimator,
-        numbers: &BTreeMap<&str, u32>,
+        numbers: &BTreeMap<&str, TenantNumber>,
         quota_bytes: u64,
     ) {
         *self = HitRatioEstimator::new(self.policy.0, self.policy.1);
         self.zero_bits = saved.zero_bits;
-        let renumber = |old: &u32| numbers.get(saved.names.get(old)?.as_str()).copied();
+        let renumber = |old: &TenantNumber| numbers.get(saved.names.get(old)?.as_str()).copied();
         for (miniature, values) in self.miniatures.iter_mut().zip(&saved.values) {
             for &(digest, tenant, bytes, heat) in values {
                 let Some(tenant) = renumber(&tenant) else { continue };
@@ -243,11 +248,11 @@ impl HitRatioEstimator {
         f64::from(self.zero_bits).exp2()
     }
 
-    fn store_and_tenant_tallies(&mut self, tenant: u32) -> [&mut HitMissCounts; 2] {
+    fn store_and_tenant_tallies(&mut self, tenant: TenantNumber) -> [&mut HitMissCounts; 2] {
         [&mut self.store, self.tenants.entry(tenant).or_default()]
     }
 
-    fn count_sampled_use(&mut self, tenant: u32, missed: ActualAndSimulatedMisses) {
+    fn count_sampled_use(&mut self, tenant: TenantNumber, missed: ActualAndSimulatedMisses) {
         let weight = self.real_keys_per_sampled_key();
         self.store_and_tenant_tallies(tenant)
             .into_iter()

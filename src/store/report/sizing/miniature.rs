@@ -3,13 +3,14 @@
 use hashbrown::HashMap;
 
 use super::saved::SavedValue;
+use crate::key::TenantNumber;
 use crate::store::evict::{Admission, Heat, Policy, SearchScope, Slot, VictimVerdict};
 
 /// A sampled key, as a simulated store holds it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SimulatedValue {
     pub(super) digest: u64,
-    pub(super) tenant: u32,
+    pub(super) tenant: TenantNumber,
     pub(super) bytes: u64,
     pub(super) is_evictable: bool,
 }
@@ -34,7 +35,7 @@ pub(super) struct SimulatedStore {
     values: Vec<Option<SimulatedValue>>,
     used_bytes: u64,
     /// Used bytes by tenant number; a tenant that uses none has no entry.
-    tenant_bytes: HashMap<u32, u64>,
+    tenant_bytes: HashMap<TenantNumber, u64>,
 }
 
 tables!(SimulatedStore { values, tenant_bytes });
@@ -120,7 +121,7 @@ impl SimulatedStore {
     }
 
     /// Makes the policy forget where it would resume looking for this tenant's next victim.
-    pub(super) fn forget_tenant_victim_cursor(&mut self, tenant: u32) {
+    pub(super) fn forget_tenant_victim_cursor(&mut self, tenant: TenantNumber) {
         self.policy.forget_passed(Some(tenant));
     }
 

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::StoreSettings;
 use crate::key::Digest;
+use crate::key::TenantNumber;
 use crate::sync::Mutex;
 use estimator::HitRatioEstimator;
 
@@ -47,13 +48,13 @@ impl SharedHitRatioEstimator {
         self.0.lock().record_unlink(digest.low());
     }
 
-    pub(in crate::store) fn forget_tenant(&self, number: u32) {
+    pub(in crate::store) fn forget_tenant(&self, number: TenantNumber) {
         self.0.lock().forget_tenant(number);
     }
 
     /// Resets the hit and miss counts after a quota has changed: those of one tenant, or with `None` (the store's
     /// quota) all of them.
-    pub(in crate::store) fn reset_counts_after_quota_change(&self, tenant: Option<u32>) {
+    pub(in crate::store) fn reset_counts_after_quota_change(&self, tenant: Option<TenantNumber>) {
         self.0.lock().reset_counts_after_quota_change(tenant);
     }
 }

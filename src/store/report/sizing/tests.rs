@@ -4,6 +4,7 @@ use super::estimator::{HitRatioEstimator, KeyUse, MAX_SAMPLED_KEYS};
 use super::miniature::SimulatedByteLimits;
 use super::tally::SIMULATED_QUOTA_FACTORS;
 use crate::config::{EvictOptions, PolicyName};
+use crate::key::TenantNumber;
 use crate::random::Random;
 use crate::store::evict::{self, Admission, Slot, VictimVerdict};
 
@@ -14,13 +15,13 @@ fn estimator(policy: PolicyName) -> HitRatioEstimator {
 }
 
 /// A use of a block in a store with room for `store_keys`.
-fn access(tenant: u32, block: u64, store_keys: u64) -> KeyUse {
+fn access(tenant: TenantNumber, block: u64, store_keys: u64) -> KeyUse {
     let limits = SimulatedByteLimits { store_bytes: store_keys * BYTES, tenant_bytes: None };
-    let digest = Random(u64::from(tenant) << 40 | block).next();
+    let digest = Random(u64::from(tenant.0) << 40 | block).next();
     KeyUse { digest, tenant, bytes: BYTES, limits, is_evictable: true }
 }
 
-fn ratios(estimator: &HitRatioEstimator, tenant: Option<u32>) -> Vec<f64> {
+fn ratios(estimator: &HitRatioEstimator, tenant: Option<TenantNumber>) -> Vec<f64> {
     estimator.estimates(tenant, 0).estimates.iter().map(|estimate| estimate.hit_ratio).collect()
 }
 
@@ -54,7 +55,7 @@ fn play(
         hits += prefix;
         for (at, &block) in request.iter().enumerate() {
             uses += 1;
-            let used = access(0, block, keys);
+            let used = access(TenantNumber(0), block, keys);
             let slot = block as Slot;
             let is_there = policy.heat(slot).is_some();
             if is_there {
@@ -62,7 +63,7 @@ fn play(
             } else {
                 if policy.len() as u64 >= keys {
                     let victim = policy.victim(None, &mut |_| VictimVerdict::Goes).slot.unwrap();
-                    policy.evicted(victim, access(0, victim.into(), keys).digest);
+                    policy.evicted(victim, access(TenantNumber(0), victim.into(), keys).digest);
                 }
                 let after = at.checked_sub(1).map(|before| request[before] as Slot);
                 policy.insert(slot, Admission { key: used.digest, after });
@@ -74,7 +75,7 @@ fn play(
                     if at == prefix {
                         estimator.record_miss(used.digest);
                     }
-                    let temporary = access(0, (1 << 32) + uses, keys);
+                    let temporary = access(TenantNumber(0), (1 << 32) + uses, keys);
                     estimator.record_written_value(temporary, false);
                     estimator.record_rename(temporary.digest, used, is_there);
                 }
@@ -110,24 +111,28 @@ fn a_tenant_s_own_quota_is_scaled_too() {
     let mut estimator = estimator(PolicyName::Lru);
     cycle(|block| {
         for (tenant, quota_keys) in [(1, 100), (2, 200)] {
-            let mut used = access(tenant, block, 10_000);
+            let mut used = access(TenantNumber(tenant), block, 10_000);
             used.limits.tenant_bytes = Some(quota_keys * BYTES);
             estimator.record_written_value(used, false);
         }
     });
-    assert_eq!(ratios(&estimator, Some(1)), [0.0, 0.0, 0.9, 0.9]);
-    assert_eq!(ratios(&estimator, Some(2)), [0.0, 0.9, 0.9, 0.9]);
+    assert_eq!(ratios(&estimator, Some(TenantNumber(1))), [0.0, 0.0, 0.9, 0.9]);
+    assert_eq!(ratios(&estimator, Some(TenantNumber(2))), [0.0, 0.9, 0.9, 0.9]);
     assert_eq!(ratios(&estimator, None), [0.0, 0.45, 0.9, 0.9]);
-    let filled: Vec<bool> = estimator.estimates(Some(1), 0).estimates.iter().map(|e| e.filled).collect();
+    let filled: Vec<bool> =
+        estimator.estimates(Some(TenantNumber(1)), 0).estimates.iter().map(|e| e.filled).collect();
     assert_eq!(filled, [true, true, false, false]);
 }
 
 #[test]
 fn little_traffic_tells_nothing() {
     let mut estimator = estimator(PolicyName::Lru);
-    cycle(|block| estimator.record_written_value(access(1, block, 100), false));
-    estimator.record_written_value(access(2, 0, 100), false);
-    assert_eq!([1, 2, 3].map(|t| estimator.estimates(Some(t), 0).hit_ratio), [Some(0.0), None, None]);
+    cycle(|block| estimator.record_written_value(access(TenantNumber(1), block, 100), false));
+    estimator.record_written_value(access(TenantNumber(2), 0, 100), false);
+    assert_eq!(
+        [1, 2, 3].map(|t| estimator.estimates(Some(TenantNumber(t)), 0).hit_ratio),
+        [Some(0.0), None, None]
+    );
     estimator.reset_counts_after_quota_change(None);
     assert_eq!(estimator.estimates(None, 0).hit_ratio, None);
 }
@@ -147,7 +152,7 @@ fn what_is_deleted_or_overwritten_is_a_hit_at_no_size() {
     ];
     for way in ways {
         let mut estimator = estimator(PolicyName::Lru);
-        cycle(|block| way(&mut estimator, access(1, block, 1000)));
+        cycle(|block| way(&mut estimator, access(TenantNumber(1), block, 1000)));
         assert_eq!(ratios(&estimator, None), [0.0; 4]);
     }
 }
@@ -156,20 +161,20 @@ fn what_is_deleted_or_overwritten_is_a_hit_at_no_size() {
 fn a_miss_counts_once_whether_or_not_a_put_follows() {
     let mut estimator = estimator(PolicyName::Lru);
     cycle(|block| {
-        let used = access(1, block, 100);
+        let used = access(TenantNumber(1), block, 100);
         estimator.record_miss(used.digest);
         estimator.record_miss(used.digest);
         estimator.record_written_value(used, false);
     });
     assert_eq!(ratios(&estimator, None), [0.0, 0.0, 0.9, 0.9]);
-    (0..300).for_each(|block| estimator.record_miss(access(1, block, 100).digest));
+    (0..300).for_each(|block| estimator.record_miss(access(TenantNumber(1), block, 100).digest));
     assert_eq!(ratios(&estimator, None)[3], 0.9091);
 }
 
 #[test]
 fn keys_from_before_the_start_hit_in_larger_stores() {
     let mut estimator = estimator(PolicyName::Lru);
-    cycle(|block| estimator.record_hit(access(1, block, 300)));
+    cycle(|block| estimator.record_hit(access(TenantNumber(1), block, 300)));
     assert_eq!(ratios(&estimator, None), [0.0, 1.0, 1.0, 1.0]);
 }
 
@@ -177,22 +182,25 @@ fn keys_from_before_the_start_hit_in_larger_stores() {
 fn a_tenant_that_never_evicts_keeps_its_room() {
     let mut estimator = estimator(PolicyName::Lru);
     (0..200).for_each(|block| {
-        estimator.record_written_value(KeyUse { is_evictable: false, ..access(2, block, 200) }, false)
+        estimator.record_written_value(
+            KeyUse { is_evictable: false, ..access(TenantNumber(2), block, 200) },
+            false,
+        )
     });
-    cycle(|block| estimator.record_written_value(access(1, block, 200), false));
-    assert_eq!(ratios(&estimator, Some(1)), [0.0, 0.0, 0.9, 0.9]);
+    cycle(|block| estimator.record_written_value(access(TenantNumber(1), block, 200), false));
+    assert_eq!(ratios(&estimator, Some(TenantNumber(1))), [0.0, 0.0, 0.9, 0.9]);
 }
 
 #[test]
 fn the_sample_is_bounded_and_recovers_when_values_grow() {
     let mut estimator = estimator(PolicyName::Lru);
     for block in 0..3 * MAX_SAMPLED_KEYS as u64 {
-        estimator.record_written_value(access(1, block, 20_000), false);
+        estimator.record_written_value(access(TenantNumber(1), block, 20_000), false);
         assert!(estimator.sampled_keys() <= MAX_SAMPLED_KEYS);
     }
     // 100 of these large values fill the store. The exact ratios below result only if the estimator has started
     // over and samples every key.
-    let large = |block| KeyUse { bytes: 200 * BYTES, ..access(2, block, 20_000) };
+    let large = |block| KeyUse { bytes: 200 * BYTES, ..access(TenantNumber(2), block, 20_000) };
     (1000..3000).for_each(|block| estimator.record_written_value(large(block), false));
     estimator.reset_counts_after_quota_change(None);
     cycle(|block| estimator.record_written_value(large(block), false));
@@ -203,22 +211,22 @@ fn the_sample_is_bounded_and_recovers_when_values_grow() {
 fn a_restored_estimator_goes_on_as_the_saved_one_would() {
     let put = |estimator: &mut HitRatioEstimator, tenant, blocks: std::ops::Range<u64>| {
         blocks.for_each(|block| {
-            let used = KeyUse { tenant, ..access(0, block, 1000) };
+            let used = KeyUse { tenant, ..access(TenantNumber(0), block, 1000) };
             estimator.record_written_value(used, false);
         });
     };
     let mut old = estimator(PolicyName::Lru);
-    put(&mut old, 3, 0..3000);
-    let saved = serde_json::to_string(&old.save([(3, "a".to_owned())].into(), 7)).unwrap();
+    put(&mut old, TenantNumber(3), 0..3000);
+    let saved = serde_json::to_string(&old.save([(TenantNumber(3), "a".to_owned())].into(), 7)).unwrap();
     let restored = |quota_bytes| {
         let mut new = estimator(PolicyName::Lru);
-        new.restore(&serde_json::from_str(&saved).unwrap(), &[("a", 1)].into(), quota_bytes);
+        new.restore(&serde_json::from_str(&saved).unwrap(), &[("a", TenantNumber(1))].into(), quota_bytes);
         new
     };
     let mut new = restored(7);
-    put(&mut old, 3, 0..3000);
-    put(&mut new, 1, 0..3000);
-    assert_eq!(ratios(&new, Some(1)), [0.0, 0.0, 0.5, 0.5]);
+    put(&mut old, TenantNumber(3), 0..3000);
+    put(&mut new, TenantNumber(1), 0..3000);
+    assert_eq!(ratios(&new, Some(TenantNumber(1))), [0.0, 0.0, 0.5, 0.5]);
     assert_eq!(ratios(&new, None), ratios(&old, None));
     assert!(ratios(&restored(8), None).is_empty(), "the counts were made under another quota");
 }

@@ -17,6 +17,7 @@ use super::world::{LOW_WATERMARK_PERCENT, STORE_QUOTA_BYTES, WRITERS, World};
 use crate::config::{Checksum, TenantEviction};
 use crate::error::{Kind, Result};
 use crate::key::RecordKind;
+use crate::key::TenantNumber;
 use crate::os::RenameHow;
 use crate::store::counters::Reason;
 use crate::store::index::tenant_entry::Usage;
@@ -151,7 +152,7 @@ impl World<'_> {
                 .filter(|&s| index.at(s).tenant == number && index.is_served_from_legacy_dir(index.id_of(s)));
             let attached_bytes = attached.map(|s| index.at(s).bytes()).sum::<u64>()
                 + index.attached.outdated_file_bytes(number);
-            let entry = &index.tenants()[number as usize];
+            let entry = index.tenant(number);
             Some((
                 name,
                 Account {
@@ -603,7 +604,7 @@ impl World<'_> {
             self.store()
                 .records
                 .tenant_epoch(&tenant(name))
-                .map_or(u32::MAX, |tenant_epoch| tenant_epoch.number)
+                .map_or(TenantNumber::NONE, |tenant_epoch| tenant_epoch.number)
         });
         self.store().index.lock().retentions.usage(number)
     }

@@ -48,7 +48,7 @@ impl Drop for LaterPuts {
 fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
     let index = store.index.lock();
     let in_store = store.quotas.quota_bytes().checked_sub(index.usage_against_store_quota().bytes)?;
-    let quota = index.tenants()[tenant_epoch.number as usize].quota_bytes.unwrap_or(u64::MAX);
+    let quota = index.tenant(tenant_epoch.number).quota_bytes.unwrap_or(u64::MAX);
     let in_tenant = quota.checked_sub(index.bytes_against_tenant_quota(tenant_epoch.number))?;
     Some(in_store.min(in_tenant))
 }
