@@ -85,7 +85,7 @@ fn all_numbers_are_tried_once_after_a_daemon_that_noted_none() {
         let is_journal =
             |link: &Path| fs::read_link(link).is_ok_and(|to| to.ends_with("memfd:fencefs-known (deleted)"));
         let journal = descriptors.map(|entry| entry.unwrap().path()).find(|link| is_journal(link)).unwrap();
-        // A daemon up to version 0.7 erases all that is between the journal's head and its text.
+        // The erased table counts as incomplete, as a full one does.
         File::options().write(true).open(journal).unwrap().write_all_at(&[0; 4096], 8).unwrap();
         kill(m);
         assert_eq!(releases(m), [(1, 1 << 16)]);

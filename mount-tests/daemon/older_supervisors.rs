@@ -1,20 +1,24 @@
 //! Today's daemon under the supervisor of an earlier release. Every upgrade by a reload makes such a pair.
+//! Processes of an older protocol are refused.
 //!
 //! `FENCEFS_TEST_SUPERVISORS` lists the earlier programs, separated by colons, and `scripts/test --compat` sets it. Without it,
 //! the supervisor is today's too.
 
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::reload::reload;
 use super::supervise::{PATIENCE, kill};
 use crate::harness::{BINARY, Builder, Mount, is_alive, run, wait_for_end, wait_until};
 use crate::machine::can_hand_over;
 use crate::peer::Peer;
+
+const REFUSAL: &str = "supervisor is older than 0.8.0";
 
 /// A mount that has been upgraded to today's program, and an engine that has worked in it since before that.
 struct Upgraded {
@@ -152,4 +156,58 @@ fn a_take_over_replaces_the_supervisor_and_a_failed_one_does_not() {
         mount.assert_serves(300);
         mount.assert_daemon_is_todays();
     });
+}
+
+/// Installs today's program, or with `is_older` a copy whose supervisor lacks the file by which the protocol is known.
+fn install(m: &Mount, is_older: bool) {
+    let edit = if is_older { "s/fencefs-files/fencefs-other/g" } else { "" };
+    m.shell(&format!("LC_ALL=C sed '{edit}' '{BINARY}' > $W/new; chmod +x $W/new; mv $W/new $W/fencefs"))
+        .ok();
+}
+
+#[test]
+fn an_older_supervisor_is_refused_and_serves_on() {
+    if !can_hand_over() {
+        return;
+    }
+    let mut m = Builder::new().prepare();
+    install(&m, true);
+    m.shell("$W/fencefs mount $S $R --supervise --size=100M --log-file=$W/log").ok();
+    m.find_again();
+    install(&m, false);
+    let (daemon, supervisor) = (m.pid(), m.main_pid());
+    let mut open = fs::File::create(m.key("k")).unwrap();
+
+    for command in ["reload $R", "mount $S $R --reload", "mount $S $R --supervise --take-over"] {
+        let (code, said) = m.shell(&format!("$W/fencefs {command} --size=200M")).failed();
+        assert!(code == 1 && said.contains(REFUSAL) && said.contains("restart the service"), "{said}");
+    }
+    let log = || fs::read_to_string(m.scratch.join("log")).unwrap();
+    assert!(!log().contains(REFUSAL), "the commands have not reached the supervisor");
+
+    kill_process(supervisor, Signal::USR1).unwrap();
+    assert!(wait_until(PATIENCE, || log().contains(REFUSAL)), "the trial refuses");
+    open.write_all(b"kept").unwrap();
+    drop(open);
+    assert_eq!(fs::read(m.key("k")).unwrap(), b"kept");
+    assert_eq!(m.pid(), daemon);
+
+    kill(&m);
+    assert_eq!(m.status_number("quota_bytes"), 100 << 20);
+    let program = |pid: Pid| fs::metadata(format!("/proc/{}/exe", pid.as_raw_nonzero())).unwrap().ino();
+    assert_eq!(program(m.pid()), program(supervisor), "today's daemon refuses to start");
+    m.umount();
+}
+
+#[test]
+fn a_command_refuses_the_status_of_an_older_daemon() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join(".fencefs")).unwrap();
+    let status_of = |version: &str| {
+        fs::write(dir.path().join(".fencefs/status"), format!(r#"{{"version":"{version}"}}"#)).unwrap();
+        run(Command::new(BINARY).arg("status").arg(dir.path()))
+    };
+    let (code, said) = status_of("0.7.0").failed();
+    assert!(code == 1 && said.contains("daemon is older than 0.8.0"), "{said}");
+    status_of("0.8.0").ok();
 }

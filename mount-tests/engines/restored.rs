@@ -1,6 +1,4 @@
-//! What worked without passthrough in 0.6.0, and must go on working. `scripts/test --compat` runs these tests too.
-//!
-//! They use no fail points, so that `FENCEFS_TEST_PROGRAM` can name 0.6.0.
+//! What must work without passthrough, although uncached writes would break it.
 
 use crate::harness::{Builder, can_mount, each, each_with};
 use crate::machine::can_mount_images;

@@ -107,8 +107,8 @@ pub(crate) fn is_store_unlocked(store: &Path) -> Result<Option<bool>> {
     }
 }
 
-/// Whether the store's last daemon has exited without closing the store cleanly. Returns `false` if an older version left
-/// no such mark on the lock file, or if the caller may not read the mark.
+/// Whether the store's last daemon has exited without closing the store cleanly. Returns `false` if the lock file has
+/// no such mark, or if the caller may not read the mark.
 pub(crate) fn was_closed_uncleanly(store: &Path) -> Result<bool> {
     let mut word = [0; 1];
     let is_open = match rustix::fs::getxattr(store.join(layout::LOCK), layout::CLOSED_XATTR, &mut word[..]) {

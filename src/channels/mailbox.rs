@@ -43,7 +43,7 @@ impl ReloadMailbox {
         memory_file(&mailbox_memfd_name(std::process::id())).map(ReloadMailbox)
     }
 
-    /// Opens a process's memfd for reload requests. A supervisor before version 0.3 has none, nor has a daemon before 0.5.
+    /// Opens a process's memfd for reload requests. `None` if the process is ending, or is a daemon that has yet to make it.
     pub(crate) fn of_process(owner: u32) -> Option<ReloadMailbox> {
         memory::open_memfd_of_process(owner, &mailbox_memfd_name(owner)).map(ReloadMailbox)
     }

@@ -12,7 +12,7 @@ use crate::os::{self, other_process};
 pub(crate) const INODE_JOURNAL_MEMFD: &str = "fencefs-known";
 /// The daemon's reply to FUSE_INIT. A supervisor that takes the mount over reads it.
 pub(crate) const INIT_REPLY_MEMFD: &str = "fencefs-answer";
-/// An empty file by which a supervisor says that it can start any number of daemons.
+/// An empty file, without which the command of 0.8.0 refuses to replace a mount's 125th daemon, as in a rollback.
 pub(crate) const UNLIMITED_RESTARTS_MEMFD: &str = "fencefs-no-limit";
 /// The memfd with the last served store's tenants and settings, as JSON. The supervisor makes it, and daemons write it.
 pub(crate) const STORE_OUTLINE_MEMFD: &str = "fencefs-outline";

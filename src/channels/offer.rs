@@ -5,13 +5,9 @@
 //! daemon comes up, the successor writes a byte to the file. If the lock is released without that byte, the old supervisor
 //! resumes. A successor that is stopped while the old supervisor still runs, as in a rollback, writes a second byte and
 //! releases the lock. The old one then takes the mount back.
-//!
-//! A supervisor of version 0.1 has no offer. It is stopped while its daemon lets go, and then killed.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-
-use rustix::process::Signal;
 
 use super::memory;
 use crate::error::{Error, Kind, Result};
@@ -62,32 +58,19 @@ impl TakeoverOffer {
 pub(crate) struct OldSupervisorLock {
     lock: File,
     pub(crate) process: OtherProcess,
-    /// False for a supervisor of version 0.1, which has no [`TakeoverOffer`] to lock and is controlled by signals instead.
-    has_offer: bool,
 }
 
 impl OldSupervisorLock {
     /// Keeps the supervisor of a daemon from starting another one, until the result is dropped.
-    pub(crate) fn acquire(supervisor: u32, daemon: u32) -> Result<OldSupervisorLock> {
-        let offer = memory::open_memfd_of_process(supervisor, &takeover_memfd_name(supervisor));
-        let ended = || Error::new(Kind::Busy, "its supervisor or its daemon has just ended (try again)");
+    pub(crate) fn acquire(supervisor: u32) -> Result<OldSupervisorLock> {
+        let ended = || Error::new(Kind::Busy, "its supervisor has just ended (try again)");
+        let lock =
+            memory::open_memfd_of_process(supervisor, &takeover_memfd_name(supervisor)).ok_or_else(ended)?;
         let process = OtherProcess::open(supervisor).ok_or_else(ended)?;
-        let has_offer = offer.is_some();
-        // A supervisor of version 0.1 has no memfd to lock, so lock any file that competing successors would lock too.
-        let lock = offer.or_else(|| memory::open_memfd_of_process(daemon, memory::INIT_REPLY_MEMFD));
-        let lock = lock.or_else(|| File::open(format!("/proc/{daemon}")).ok()).ok_or_else(ended)?;
         if !lock_exclusive(&lock)? {
             return Err(Error::new(Kind::Busy, "another process is taking it over"));
         }
-        let predecessor = OldSupervisorLock { lock, process, has_offer };
-        predecessor.signal_if_legacy_supervisor(Signal::STOP).map(|()| predecessor)
-    }
-
-    /// Call this once the old daemon has released the mount. Returns `self`, or kills a supervisor of version 0.1.
-    pub(crate) fn kill_if_legacy_supervisor(self) -> Result<Option<OldSupervisorLock>> {
-        // Any signal but SIGKILL would make a supervisor of version 0.1 unmount. Newer ones get no signal.
-        self.signal_if_legacy_supervisor(Signal::KILL)?;
-        Ok(self.has_offer.then_some(self))
+        Ok(OldSupervisorLock { lock, process })
     }
 
     /// Tells the old supervisor that the successor's daemon serves the mount.
@@ -95,22 +78,10 @@ impl OldSupervisorLock {
         self.lock.write_all_at(b"1", 0).map_err(|e| Error::os("cannot confirm the take-over", e))
     }
 
-    /// Asks the old supervisor to take the mount back. A supervisor up to version 0.5 exits instead.
+    /// Asks the old supervisor to take the mount back.
     pub(crate) fn ask_to_take_mount_back(&self) -> Result<()> {
         let failed = |e| Error::os("cannot give the mount back", e);
         self.lock.write_all_at(b"2", 1).map_err(failed)?;
         rustix::fs::flock(&self.lock, rustix::fs::FlockOperation::Unlock).map_err(|e| failed(e.into()))
-    }
-
-    fn signal_if_legacy_supervisor(&self, signal: Signal) -> Result<()> {
-        if self.has_offer { Ok(()) } else { self.process.signal(signal) }
-    }
-}
-
-impl Drop for OldSupervisorLock {
-    fn drop(&mut self) {
-        if let Err(e) = self.signal_if_legacy_supervisor(Signal::CONT) {
-            log::error!("{e}");
-        }
     }
 }

@@ -76,8 +76,10 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
             return Err(Error::new(Kind::TenantQuota, sentence).into());
         }
         let done = if task == HelperProcessTask::Retain && errno == Some(libc::EPERM) {
-            let why = "it is not a key, or the mount's daemon is too old for --for";
-            Err(Error::new(Kind::Invalid, format!("cannot pin {} for a time: {why}", file.display())))
+            Err(Error::new(
+                Kind::Invalid,
+                format!("cannot pin {} for a time: it is not a key", file.display()),
+            ))
         } else {
             said.and_then(|said| explain_pin_failure(file, pinned, said))
         };

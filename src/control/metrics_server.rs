@@ -1,6 +1,6 @@
 //! A minimal HTTP server for the page `/metrics`. Each client has a thread, so none waits for another.
 //!
-//! A readiness probe asks for `/metrics?after-probation`. Versions up to 0.7 ignore the query, so it suits every image.
+//! A readiness probe asks for `/metrics?after-probation`.
 //!
 //! Clients are not trusted: their number, and the length and time of a request, are limited.
 

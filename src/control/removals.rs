@@ -62,7 +62,7 @@ pub(crate) struct MountServingStatus {
     pub(crate) event_loops: usize,
     /// Which processors the daemon keeps awake: `all`, `event_loop` or `none`.
     pub(crate) keeps_awake: crate::workers::CpusKeptAwake,
-    /// Whether the daemon lends descriptors to the client library. Daemons before 0.5.0 do not send it.
+    /// Whether the daemon lends descriptors to the client library.
     pub(crate) lending: Option<bool>,
     /// Why the daemon does not pass records' file descriptors to the client library, or null if it does.
     pub(crate) lending_off_reason: Option<String>,

@@ -328,7 +328,7 @@ pub(crate) struct FleetHealth {
 }
 
 impl Status {
-    /// Why a stand-in store serves after an outage, if one does. A daemon up to 0.7 blames every outage on the drive.
+    /// Why a stand-in store serves after an outage, if one does. A cause that this version lacks counts as the drive.
     pub(crate) fn stand_in_outage_cause(&self) -> Option<StandInCause> {
         let named = self.stand_in_cause.as_deref().and_then(StandInCause::from_name);
         self.missing_drive.as_ref().map(|_| named.unwrap_or(StandInCause::Drive))
@@ -347,11 +347,6 @@ impl Status {
             .into_iter()
             .filter(|feature| self.kernel_lacks.iter().any(|name| name == feature.name()))
     }
-
-    /// Whether the tenants' entries have their traffic, which daemons before 0.3.0 do not count.
-    pub(crate) fn has_tenant_traffic_counts(&self) -> bool {
-        self.tenants.iter().any(|tenant| tenant.read_bytes.is_some())
-    }
 }
 
 #[cfg(test)]
@@ -361,13 +356,10 @@ mod tests {
     #[test]
     fn a_status_of_another_version_is_read() {
         let read = |text| serde_json::from_str::<Status>(text).unwrap();
-        let of_0_3 =
-            read(r#"{"keys":1,"tenants":[{"name":"a","read_bytes":0,"eviction_age_seconds":null}]}"#);
-        assert!(of_0_3.has_tenant_traffic_counts() && of_0_3.options.is_none() && of_0_3.serving.is_none());
-        let of_0_4 =
+        let sparse =
             read(r#"{"event_loops":2,"keeps_awake":"all","options":["--size=1G"],"steps":{"a":null}}"#);
-        assert_eq!(of_0_4.mount_option_value("--size"), Some("1G"));
-        assert!(of_0_4.tenant_steps.is_none() && of_0_4.serving.unwrap().lending.is_none());
+        assert_eq!(sparse.mount_option_value("--size"), Some("1G"));
+        assert!(sparse.counts_since_ms.is_none());
         let newer =
             read(r#"{"new":[1],"event_loops":2,"keeps_awake":"new","kernel_lacks":["new","passthrough"]}"#);
         assert_eq!(newer.missing_kernel_features().collect::<Vec<_>>(), [FuseKernelFeature::Passthrough]);

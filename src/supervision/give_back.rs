@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::channels::offer::OldSupervisorLock;
 use crate::error::Result;
 
-/// How long the old supervisor gets to take the mount back: enough for kubelet's first four restart back-offs of its pod.
+/// How long the old supervisor gets to take the mount back.
 const OLD_SUPERVISOR_TAKE_BACK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Tracks whether, and since when, this supervisor has been waiting for its predecessor to take the mount back.
@@ -31,11 +31,9 @@ impl MountGiveBack {
         Ok(())
     }
 
-    /// Whether the predecessor may yet claim the mount. Up to version 0.5 it exits, and claims once kubelet restarts it.
+    /// Whether the predecessor may yet claim the mount.
     pub(super) fn may_old_supervisor_take_mount_back(&self, predecessor: &OldSupervisorLock) -> bool {
-        let runs = !predecessor.process.has_ended(Duration::ZERO);
-        let Some(recalled_at) = self.recalled_at else { return runs };
-        let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
-        (runs || is_in_pod) && recalled_at.elapsed() < OLD_SUPERVISOR_TAKE_BACK_TIMEOUT
+        let is_in_time = self.recalled_at.is_none_or(|at| at.elapsed() < OLD_SUPERVISOR_TAKE_BACK_TIMEOUT);
+        is_in_time && !predecessor.process.has_ended(Duration::ZERO)
     }
 }

@@ -53,38 +53,18 @@
 //!   detached.
 
 use std::ffi::OsString;
-use std::process::Command;
 use std::time::Duration;
 
 use super::running_daemon::RunningDaemon;
-use super::trial;
 use crate::channels::lock_file::{NoProgressTimeout, OnProgress};
 use crate::channels::mailbox::{ReloadAnswer, ReloadMailbox};
-use crate::channels::{memory, signals};
+use crate::channels::signals;
 use crate::error::{Error, Kind, Result};
-use crate::os::other_process::{OWN_PROGRAM, OtherProcess, is_same_file};
+use crate::os::other_process::OtherProcess;
 
 /// How long the old daemon may make no progress towards its exit. The time for the new program's self-check counts too.
 const RELOAD_STALL_TIMEOUT: Duration = Duration::from_secs(90);
-/// How many daemon starts a reload may need: one with the new options, and two more attempts with the old ones.
-const DAEMON_STARTS_PER_RELOAD: usize = 3;
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Refuses a hand-over that could use up the 128 daemons that a supervisor up to version 0.4 can start.
-pub(crate) fn require_daemon_starts_left(daemon: &RunningDaemon) -> Result<()> {
-    let mut next = std::iter::successors(Some(daemon.handed.incarnation), |daemon| daemon.next());
-    let has_limit = memory::open_memfd_of_process(
-        require_live_supervisor(daemon, Duration::ZERO)?.pid,
-        memory::UNLIMITED_RESTARTS_MEMFD,
-    )
-    .is_none();
-    if has_limit && next.nth(DAEMON_STARTS_PER_RELOAD).is_none() {
-        let why = "its supervisor is of version 0.4 or older and can start only 128 daemons, so a further reload could replace the \
-                   mount under its users (restart the service, or use --take-over outside systemd)";
-        return Err(Error::new(Kind::Unsupported, why));
-    }
-    Ok(())
-}
 
 /// Asks the daemon to apply its tenants file. Returns `false` if the reload needs a hand-over.
 pub(crate) fn try_reload_in_place(
@@ -140,33 +120,6 @@ fn was_reload_applied(answer: ReloadAnswer) -> Result<bool> {
         ReloadAnswer::NeedsHandOver => Ok(false),
         ReloadAnswer::Refused(why) => Err(Error::new(Kind::Invalid, why)),
     }
-}
-
-/// Reloads under an old supervisor that has no mailbox, which can only start the installed program with its old options.
-/// Such a supervisor gives no answer, so this checks the program of the daemon that `next` finds once one serves.
-pub(crate) fn reload_with_old_options(
-    daemon: &RunningDaemon,
-    argv: &[OsString],
-    tell: OnProgress,
-    next: &dyn Fn() -> Option<RunningDaemon>,
-) -> Result<()> {
-    trial::run_self_check(Command::new(OWN_PROGRAM).args(argv))?;
-    match daemon.can_hand_over() {
-        true => require_live_supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?,
-        false => daemon.ask_to_close_store_and_exit()?,
-    }
-    daemon.wait_for_end(RELOAD_STALL_TIMEOUT, tell)?;
-    let next = loop {
-        if let Some(next) = require_live_supervisor(daemon, RELOAD_POLL_INTERVAL).map(|_| next())? {
-            break next.process.pid;
-        }
-    };
-    if !is_same_file(format!("/proc/{next}/exe"), OWN_PROGRAM) {
-        let why = "another program than this one serves it: the supervisor starts the one at its own path, and goes back \
-                   to the old version if that fails (its log then says why)";
-        return Err(Error::new(Kind::Invalid, why));
-    }
-    Ok(())
 }
 
 /// Returns the daemon's supervisor, after waiting `wait` for its exit. Fails if it has exited.

@@ -6,7 +6,7 @@
 //! ([`crate::channels::offer`]).
 
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,7 +17,7 @@ use super::state::POLL_INTERVAL_WITHOUT_DAEMON;
 use super::trial;
 use crate::channels::lock_file::{NoProgressTimeout, OnProgress};
 use crate::channels::offer::OldSupervisorLock;
-use crate::channels::{launch, memory, signals, threads};
+use crate::channels::{launch, memory, protocol, signals, threads};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Connection, ConnectionInfo};
 use crate::key::Tenant;
@@ -38,37 +38,19 @@ pub(crate) struct RunningDaemon {
     pub(crate) place: MountPaths,
     /// This process's own descriptor of the daemon's FUSE connection.
     device: OwnedFd,
-    pub(super) handed: ConnectionInfo,
-    /// The reply to FUSE_INIT. `None` if the daemon cannot pass its mount on. Before version 0.3 that needed Linux 6.16.
-    init_reply: Option<Vec<u8>>,
+    handed: ConnectionInfo,
+    /// The reply to FUSE_INIT.
+    init_reply: Vec<u8>,
     journal: File,
     /// `None` if the daemon's supervisor has exited.
     pub(crate) supervisor: Option<OtherProcess>,
 }
 
 impl RunningDaemon {
-    /// Whether the daemon can release the FUSE connection to another daemon.
-    pub(crate) fn can_hand_over(&self) -> bool {
-        self.init_reply.is_some()
-    }
-
-    /// Makes the daemon close the store and exit. If it cannot hand over, its connection is aborted, which leaves the dead
-    /// mount in place until it is replaced.
-    pub(crate) fn ask_to_close_store_and_exit(&self) -> Result<()> {
-        if self.can_hand_over() {
-            return self.process.signal(signals::HAND_OVER);
-        }
-        let aborted = device::abort_file(self.handed.connection())?.write_all(b"1");
-        aborted.map_err(|e| Error::os("cannot abort the FUSE connection", e))
-    }
-
     /// Keeps other processes from taking this daemon's mount over. Returns the lock that makes its supervisor stand by.
     fn claim_mount_for_takeover(&self) -> Result<Option<OldSupervisorLock>> {
-        let predecessor = self
-            .supervisor
-            .as_ref()
-            .map(|it| OldSupervisorLock::acquire(it.pid, self.process.pid))
-            .transpose()?;
+        let predecessor =
+            self.supervisor.as_ref().map(|it| OldSupervisorLock::acquire(it.pid)).transpose()?;
         let why = match predecessor {
             None if !lock_exclusive(&self.journal)? => "another process is about to supervise it",
             // Before the lock above was taken, a supervisor may have started a new daemon that this process does not know.
@@ -82,11 +64,6 @@ impl RunningDaemon {
     pub(super) fn is_gone(&self) -> bool {
         self.process.has_ended(EXIT_POLL_INTERVAL)
             || threads::is_dead_but_for_blocked_threads(self.process.pid)
-    }
-
-    /// Waits for the daemon's end, and passes its progress to `tell`. Fails once it has made no progress for `limit`.
-    pub(super) fn wait_for_end(&self, limit: Duration, tell: OnProgress) -> Result<()> {
-        self.wait_until(|| self.is_gone(), limit, tell)
     }
 
     /// Like [`RunningDaemon::is_gone`], but also true if the daemon still runs and has released the connection.
@@ -126,15 +103,12 @@ impl RunningDaemon {
         let stays = |e: Error| e.context(format!("the mount at {at} is not taken over"));
         let predecessor = self.claim_mount_for_takeover().map_err(stays)?;
         trial::run_self_check(&mut next).and_then(|()| self.place.refuse_mounts_inside()).map_err(stays)?;
-        self.ask_to_close_store_and_exit().map_err(stays)?;
+        self.process.signal(signals::HAND_OVER).map_err(stays)?;
         let is_free = || if bounds_wait { self.is_gone_or_has_released_mount() } else { self.is_gone() };
         self.wait_until(is_free, TAKEOVER_STALL_TIMEOUT, tell).map_err(stays)?;
         // From here on, no other process serves the mount.
-        let is_handed_over = self.can_hand_over();
-        let predecessor =
-            predecessor.map(OldSupervisorLock::kill_if_legacy_supervisor).transpose()?.flatten();
         let connection = Connection::inherit(self.device, self.handed, self.init_reply, self.journal);
-        if (is_handed_over && !connection.is_alive()) || !self.place.is_mount_to_replace_present()? {
+        if !connection.is_alive() || !self.place.is_mount_to_replace_present()? {
             return Err(stays(Error::new(Kind::NotFound, "it was unmounted meanwhile (mount it again)")));
         }
         log::info!("the mount at {at} is taken over from another supervisor");
@@ -146,7 +120,7 @@ impl RunningDaemon {
 /// `is_wanted`, for a reload or a take-over. Both paths are canonical, and `is_expected` judges the daemon's `--tenant`.
 ///
 /// # Errors
-/// [`Kind::Unsupported`] if such a daemon runs, but its mount cannot be taken over.
+/// [`Kind::Unsupported`] if such a daemon runs, but its mount cannot be taken over, as under too old a supervisor.
 pub(crate) fn find_supervised_daemon(
     store: PathBuf,
     mountpoint: PathBuf,
@@ -195,18 +169,15 @@ pub(crate) fn find_supervised_daemon(
     }
     let journal = memory::open_memfd_of_process(pid, memory::INODE_JOURNAL_MEMFD)
         .ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;
+    if let Some(supervisor) = &supervisor {
+        protocol::check_supervisor(supervisor.pid)?;
+    }
     let mut init_reply = Vec::new();
     let read = memory::open_memfd_of_process(pid, memory::INIT_REPLY_MEMFD)
         .map(|mut file| file.read_to_end(&mut init_reply));
-    let init_reply = matches!(read, Some(Ok(1..))).then_some(init_reply);
-    // Only a restarted daemon can still be starting. A mount's first daemon saves its INIT reply, if ever, before mounting.
-    if init_reply.is_none() && handed.had_earlier_daemon() {
+    if !matches!(read, Some(Ok(1..))) {
         let why = "its daemon is still starting (try again)";
         return Err(Error::new(Kind::Busy, format!("the mount at {at} cannot be taken over yet: {why}")));
-    }
-    if init_reply.is_none() && !is_wanted {
-        let why = "its daemon is too old to hand it over on this kernel; add --take-over to replace it";
-        return Err(cannot(why));
     }
     let served = process.duplicate_descriptor_for(device::DEVICE.as_ref());
     let served = served.ok_or_else(|| cannot("the kernel does not allow access to its FUSE connection"))?;

@@ -29,7 +29,7 @@ pub(crate) fn take_connection(handed: ConnectionInfo, mountpoint: &Path) -> Resu
     Ok(handed.take_over_at_mountpoint(kept, Some(mountpoint))?.with_existing_mount(is_mounted))
 }
 
-/// Opens the memfd called `name` that this daemon's supervisor keeps. An older supervisor may not have it.
+/// Opens the memfd called `name` that this daemon's supervisor keeps. One of 0.8.0 lacks the newer ones.
 pub(crate) fn supervisor_memfd(name: &str) -> Option<File> {
     memory::open_memfd_of_process(std::os::unix::process::parent_id(), name)
 }

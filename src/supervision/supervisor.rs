@@ -1,8 +1,8 @@
 //! `fencefs mount --supervise`: the process beside the daemon that starts it again when it dies.
 //!
 //! It keeps the FUSE connection open ([`crate::fuse::Connection`]), so the mount outlives the daemon: programs wait, and
-//! the next daemon continues. If that is impossible (the daemon is too old for this kernel, or somebody aborted the
-//! connection), it replaces the dead mount with a new one. It serves nothing itself and touches no store.
+//! the next daemon continues. If that is impossible, as when somebody has aborted the connection, it replaces the dead
+//! mount with a new one. It serves nothing itself and touches no store.
 //!
 //! This file turns what happens into events, and carries out the actions that [`super::state`] decides on.
 
@@ -611,7 +611,7 @@ impl Supervisor<'_> {
         self.store_claim = has_store
             .then(|| claim::advertise_store_in_use(self.connection.number(), &self.setup.place.store))
             .transpose()?;
-        // A daemon up to version 0.7 does not say why it serves a stand-in store.
+        // A newer daemon may name a cause that this version lacks.
         let cause =
             self.daemon.as_ref().and_then(|daemon| daemon.stand_in_cause).unwrap_or(StandInCause::Drive);
         self.setup.service.set_stand_in_cause((!has_store).then_some(cause));

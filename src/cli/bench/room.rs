@@ -4,7 +4,7 @@
 
 use super::target::MeasuredMount;
 use crate::config::{self, Quota};
-use crate::error::{Error, Kind, Result};
+use crate::error::Result;
 use crate::os::FsSpace;
 use crate::store::{free_bytes_kept_by_eviction, free_inodes_kept_by_eviction};
 
@@ -29,10 +29,6 @@ pub(super) fn count_values_that_fit(
     value_bytes: usize,
 ) -> Result<ValueCountUnderTightestLimit> {
     let status = target.status()?;
-    if status.options.is_none() {
-        let sentence = "the daemon does not report its limits, so a benchmark might evict keys (reload the mount with this version of fencefs)";
-        return Err(Error::new(Kind::Unsupported, sentence));
-    }
     let watermark = |name| status.mount_option_value(name).map(config::parse_percent).transpose();
     let max_keys = status.mount_option_value("--max-keys").map(config::parse_whole).transpose()?;
     let high =
@@ -40,10 +36,16 @@ pub(super) fn count_values_that_fit(
     let below_high =
         |size: u64, used: u64| ((u128::from(size) * u128::from(high) / 100) as u64).saturating_sub(used);
 
-    let [quota, used, staged, keys, directories] =
-        target.metrics(["quota_bytes", "used_bytes", "staged_bytes", "keys", "directories"])?;
-    // Add the space reserved for open, presized files of tenants that never evict. An older daemon lacks this metric.
-    let staged = staged + target.metrics(["granted_bytes"]).map_or(0, |[granted]| granted);
+    let [quota, used, staged, granted, keys, directories] = target.metrics([
+        "quota_bytes",
+        "used_bytes",
+        "staged_bytes",
+        "granted_bytes",
+        "keys",
+        "directories",
+    ])?;
+    // Add the space reserved for open, presized files of tenants that never evict.
+    let staged = staged + granted;
     let own_quota = status.quota_bytes;
     let own_used = status.used_bytes.unwrap_or(0);
     let files = keys + directories;

@@ -159,9 +159,7 @@ pub(super) fn check_daemon_state(live: &LiveMount) -> Vec<Finding> {
 }
 
 pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
-    let Some(given) = live.status.options.as_ref().map(|words| words.join(" ")) else {
-        return vec![warning("this daemon does not report its options", UPGRADE_ADVICE)];
-    };
+    let given = live.status.options.as_deref().unwrap_or_default().join(" ");
     let mut found = vec![ok(if given.is_empty() { "the defaults" } else { &given })];
     if live.mount_option("--supervise").is_none() {
         let message = "no --supervise: a crash or an upgrade takes the mount from the engines";
@@ -232,10 +230,8 @@ fn suggest_stand_in_store_options(live: &LiveMount) -> Vec<Finding> {
 
 /// Checks the systemd unit's configuration file, which the next start will read. Finds nothing if there is no unit.
 pub(super) fn check_unit_config_file(live: &LiveMount, daemon: u32) -> Vec<Finding> {
-    let file = unit_file::conf_path_of_process(
-        &read_proc_file(daemon, "environ"),
-        &read_proc_file(daemon, "cgroup"),
-    );
+    let environment = read_proc_file(daemon, "environ");
+    let file = unit_file::conf_path_of_process(&environment);
     // Trust the path only from a root daemon, or another user could make this command read any file as root.
     let Some(file) = file.filter(|_| crate::os::process::is_of_root(daemon)) else { return Vec::new() };
     let mistakes = unit_file::check(Path::new(&file), live.status.options.as_deref().unwrap_or_default());

@@ -25,6 +25,7 @@ use serde_json::Value;
 use super::shared::debug_build;
 use super::shared::patience::{HelperProcessTask, run_task_in_helper_process};
 use super::{EarlyExit, os_error_mapper, print};
+use crate::channels::protocol;
 use crate::control::status::Status;
 use crate::error::Result;
 use crate::os::kernel;
@@ -203,14 +204,18 @@ fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
     })?;
     let object = answer.and_then(|text| Ok(text.parse::<Value>()?));
     let status = object.and_then(|object| Ok((Status::deserialize(&object)?, object)));
-    status.map_err(|e| match e.raw_os_error() {
+    let (status, object) = status.map_err(|e| match e.raw_os_error() {
         Some(libc::ENOTCONN | libc::ECONNABORTED) => problem_finding(
             format!("the mount at {at} is dead: its daemon is gone"),
             format!("systemctl restart fencefs@NAME, or fencefs mount {} {} with its options; then restart its containers", shell_word(&mount.source), shell_word(&mount.mountpoint)),
         )
         .with_advice_for_pod("see kubectl logs; delete this pod, and then restart the pods that use its volumes"),
         _ => problem_finding(format!("cannot read the status of {at}: {e}"), "run this on the host, as the user who mounted it"),
-    })
+    })?;
+    protocol::check_daemon(status.version.as_deref().unwrap_or_default()).map_err(|e| {
+        problem_finding(e.to_string(), "until then, use the commands of the daemon's own version")
+    })?;
+    Ok((status, object))
 }
 
 fn measure_store_disk(store: &Path) -> Result<Disk, Finding> {

@@ -17,7 +17,7 @@ use crate::cli::os_error_mapper;
 use crate::cli::shared::coordinator::CoordinatorParser;
 use crate::cli::shared::progress::Progress;
 use crate::cli::shared::values::{NamedChoiceParser, parse_tenant};
-use crate::cli::shared::{coordinator, mountpoint};
+use crate::cli::shared::{control_client, coordinator, mountpoint};
 use crate::config::{
     self, AttachLegacy, BytesOrDiskPercent, Checksum, Coordinator, CoordinatorWords, DirectIo, Durability,
     EvictOptions, MountSettings, Passthrough, PolicyName, Quota, StoreSettings,
@@ -74,7 +74,7 @@ pub(in crate::cli) struct MountArgs {
     pub(in crate::cli) foreground: bool,
     /// Give options in the form that fstab uses. The list takes any long option of this command without its
     /// leading dashes, and general mount options such as ro, noexec and noatime. An option that is written as
-    /// x-fencefs.NAME is ignored by 0.5.0, and by any version that lacks it
+    /// x-fencefs.NAME is ignored by any version that lacks it
     #[arg(short = 'o', long = "options", value_name = "OPT,OPT...")]
     options: Vec<String>,
     /// Run a supervisor process that restarts the daemon if it dies, without unmounting. Programs that use
@@ -474,13 +474,17 @@ impl MountArgs {
         let at = mountpoint::resolve(&self.mountpoint)?;
         let mut shown = Progress::new();
         let tell = &mut |phase: &str, count| shown.update(phase, count);
-        running_daemon::find_supervised_daemon(
+        let found = running_daemon::find_supervised_daemon(
             store,
             at,
             &|shown| shown == self.tenant.as_ref(),
             self.take_over || self.reload,
             tell,
-        )
+        )?;
+        if let Some(orphan) = found.as_ref().filter(|daemon| daemon.supervisor.is_none()) {
+            control_client::refuse_older_daemon(&orphan.place.mountpoint)?;
+        }
+        Ok(found)
     }
 
     /// The FUSE connection that a supervisor has passed to this process on stdin, if any.
@@ -633,7 +637,7 @@ impl MountArgs {
             let why = "the mountpoint and it are inside one another (use another mountpoint)";
             return Err(Error::new(Kind::Invalid, format!("cannot attach {}: {why}", given.display())));
         }
-        // Supervisors up to version 0.3 pass the options in `-o` twice.
+        // A mapping that is given twice counts once.
         let mut tenants = self.map_tenant.clone();
         tenants.sort_unstable();
         tenants.dedup();

@@ -19,7 +19,7 @@ pub(super) struct CountsFile {
 }
 
 impl CountsFile {
-    /// Has `store` continue from the last daemon's counts. `None` under a supervisor up to version 0.8, which keeps none.
+    /// Has `store` continue from the last daemon's counts. `None` under a supervisor of 0.8.0, which keeps none.
     pub(super) fn continue_in(store: &Store, is_stand_in: bool) -> Option<CountsFile> {
         let file = supervised::supervisor_memfd(memory::COUNTS_MEMFD)?;
         let mut sizing_of_store = None;

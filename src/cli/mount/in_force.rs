@@ -1,7 +1,6 @@
 //! Keeps the content of the tenants file and of the coordinator's file in the supervisor's memory.
 //!
 //! A daemon that replaces a dead one uses these copies, so it applies no pending edit, and no mistake in a file stops it.
-//! A supervisor up to version 0.7 keeps nothing, and its daemons read the files.
 
 use std::os::unix::fs::FileExt;
 

@@ -39,6 +39,7 @@ use rustix::thread::LinkNameSpaceType;
 use super::shared::{control_client, mountpoint, shrink_warning};
 use super::{EarlyExit, os_error_mapper, print_to_stderr};
 use crate::channels::pipe::ParentPipe;
+use crate::channels::protocol;
 use crate::config::{Coordinator, TenantsFile};
 use crate::control::metrics_server::Listener;
 use crate::error::{Error, Kind, Result};
@@ -84,10 +85,10 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
     };
     if args.ready_pipe {
         let ready = Arc::new(ParentPipe::take_from_stdout()?);
-        let served = match args.trial {
+        let served = check_parent_if_supervised(args).and_then(|()| match args.trial {
             true => check_daemon_would_start(args).and_then(|()| ready.report_live_without_detaching()),
             false => LifecycleReporter::new(args, Some(Arc::clone(&ready)), underlay).and_then(run_here),
-        };
+        });
         return match served {
             Ok(()) => Ok(()),
             Err(e) if ready.is_parent_awaiting_mount() => {
@@ -156,6 +157,14 @@ pub(super) fn check_and_reload(args: &MountArgs, daemon_argv: &[OsString]) -> Re
     let tenants = check_for_command(args)?;
     reload::run(args, daemon_argv, tenants.as_ref())?;
     warn_if_stand_in_store_serves(args);
+    Ok(())
+}
+
+/// Fails if too old a supervisor has started this daemon or trial. That supervisor then goes on with its own program.
+fn check_parent_if_supervised(args: &MountArgs) -> Result<()> {
+    if args.trial || args.connection_from_supervisor().is_some() {
+        protocol::check_supervisor(std::os::unix::process::parent_id())?;
+    }
     Ok(())
 }
 

@@ -37,7 +37,7 @@ pub(super) struct StoreSummaryMemfd {
 }
 
 impl StoreSummaryMemfd {
-    /// Opens the supervisor's memfd. Returns `None` under a supervisor up to version 0.5, which has none.
+    /// Opens the supervisor's memfd. Returns `None` if this process's parent does not keep it.
     pub(super) fn of_supervisor() -> Option<Arc<StoreSummaryMemfd>> {
         let file = supervised::supervisor_memfd(memory::STORE_OUTLINE_MEMFD)?;
         Some(Arc::new(StoreSummaryMemfd { file, last: Mutex::default(), saved: Mutex::default() }))

@@ -7,12 +7,11 @@ use std::time::Duration;
 use super::args::MountArgs;
 use super::changes;
 use super::options::spelled;
-use super::options::table::{self, OptionReloadRule};
+use super::options::table;
 use super::underlay::UndoableMountpointChanges;
 use crate::channels::mailbox::ReloadMailbox;
-use crate::channels::memory;
 use crate::cli::shared::progress::Progress;
-use crate::cli::shared::{control_client, mountpoint, shrink_warning, tenant_changes};
+use crate::cli::shared::{control_client, shrink_warning, tenant_changes};
 use crate::cli::{print, print_to_stderr};
 use crate::config::{TenantEviction, TenantsFile};
 use crate::control::status::{Status, TenantEntry};
@@ -48,8 +47,9 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         );
         return Err(Error::new(Kind::Unsupported, why));
     }
-    let mailbox = ReloadMailbox::of_process(supervisor.pid);
-    mailbox.iter().try_for_each(ReloadMailbox::lock)?;
+    let mailbox = ReloadMailbox::of_process(supervisor.pid)
+        .ok_or_else(|| Error::new(Kind::NotFound, "its supervisor has exited"))?;
+    mailbox.lock()?;
     if args
         .keeps_options_of
         .is_some_and(|pid| pid != daemon.process.pid || daemon.process.has_ended(Duration::ZERO))
@@ -57,20 +57,9 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         return Err(Error::new(Kind::Busy, "its daemon has just been replaced (try again)"));
     }
     let mut argv = argv.to_vec();
-    if args.max_wait.is_some()
-        && memory::open_memfd_of_process(supervisor.pid, memory::STORE_OUTLINE_MEMFD).is_none()
-    {
-        // Such a supervisor may fall back on its own program, which refuses the option.
-        argv.retain(|word| !word.as_encoded_bytes().starts_with(b"--max-wait="));
-        print_to_stderr(
-            "warning: --max-wait has no effect until the supervisor of version 0.5 or older is replaced (restart the service, or use --take-over outside systemd)",
-        );
-    }
     let status = status_of(daemon);
-    let mut options = [
-        running_options(daemon, &running_argv, &status),
-        spelled::effective_options_for_display(&argv, true),
-    ];
+    let mut options =
+        [running_options(daemon, &running_argv), spelled::effective_options_for_display(&argv, true)];
     let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let mut underlay = UndoableMountpointChanges::default();
     if was_sealed {
@@ -99,20 +88,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let is_in_place =
         tenants.is_some() && changes.is_empty() && reload::try_reload_in_place(daemon, &argv, tell)?;
     if !is_in_place {
-        reload::require_daemon_starts_left(daemon)?;
-        // `next` finds the daemon that the reload starts. An error in that search means that it is still starting.
-        let is_live = || mountpoint::is_dead(&daemon.place.mountpoint).is_ok_and(|is_dead| !is_dead);
-        let next = || is_live().then(|| args.running_daemon().ok()).flatten().flatten();
-        match &mailbox {
-            Some(mailbox) => reload::request_reload_from_supervisor(daemon, mailbox, &argv, tell)?,
-            None if options_needing_new_daemon(&running_argv) == options_needing_new_daemon(&argv) => {
-                reload::reload_with_old_options(daemon, &argv, tell, &next)?
-            }
-            None => {
-                let why = "its supervisor is older than version 0.3 and keeps its options (restart the service to change them, or use --take-over outside systemd)";
-                return Err(Error::new(Kind::Unsupported, why));
-            }
-        }
+        reload::request_reload_from_supervisor(daemon, &mailbox, &argv, tell)?;
     }
     underlay.commit();
     if let Some((file, before)) = before {
@@ -132,8 +108,7 @@ fn tenants_by_name(status: &Status) -> HashMap<&str, &TenantEntry> {
     status.tenants.iter().map(|tenant| (tenant.name.as_str(), tenant)).collect()
 }
 
-/// Warns of each tenant whose stored settings still differ from the file, with the reason. Fails if the whole file was
-/// refused, since a daemon under a supervisor of version 0.3 serves on after such a refusal.
+/// Warns of each tenant whose stored settings still differ from the file, with the reason. Fails if there is none.
 fn warn_of_unapplied_settings(
     file: &TenantsFile,
     stored: &[Option<TenantSettings>],
@@ -167,15 +142,10 @@ fn warn_of_unapplied_settings(
 
 /// The options in force, read from the daemon's command line, since a `--tenant` mount's status omits some. If this version
 /// cannot parse that line, it falls back on `first_argv`, with which the supervisor was started.
-fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Status) -> Vec<String> {
-    let first = spelled::effective_options_for_display(first_argv, true);
-    let Ok((args, argv)) = crate::cli::parse_mount(command_line(daemon.process.pid)) else { return first };
-    let mut options = spelled::effective_options_for_display(&argv, true);
-    // A daemon of version 0.3 is not told of the watchdog.
-    if status.options.is_none() && args.watchdog_timeout().is_none() {
-        options.extend(first.into_iter().filter(|option| option.starts_with("--watchdog=")));
-    }
-    options
+fn running_options(daemon: &RunningDaemon, first_argv: &[OsString]) -> Vec<String> {
+    let parsed = crate::cli::parse_mount(command_line(daemon.process.pid));
+    let argv = parsed.as_ref().map_or(first_argv, |(_, argv)| argv);
+    spelled::effective_options_for_display(argv, true)
 }
 
 /// Warns, as `fencefs quota` does, if the declared quotas would evict most of what their tenants hold.
@@ -190,16 +160,4 @@ fn warn_of_evictions(file: &TenantsFile, status: &Status) {
             shrink_warning::warn_of_large_eviction(entry.bytes, quota);
         }
     }
-}
-
-/// The options whose change needs a new daemon. It omits the systemd unit's watchdog, which must not block an upgrade.
-fn options_needing_new_daemon(argv: &[OsString]) -> Vec<&OsString> {
-    let is_units = |word: &OsString| word == "--watchdog=20s" || word == "--options=watchdog=20s";
-    let is_of_start = |word| {
-        matches!(
-            table::properties_of_argument(word).reload,
-            OptionReloadRule::Ignored | OptionReloadRule::ByCommand
-        )
-    };
-    argv.iter().skip(3).filter(|word| !is_of_start(*word) && !is_units(word)).collect()
 }

@@ -42,7 +42,7 @@ pub(super) struct DaemonStartup<'a> {
     pub(super) continues_mount: bool,
     situation: StandInConditions,
     drive: Option<Drive>,
-    /// The supervisor's outline of tenants and directories, if it keeps one and the mount may use a stand-in store.
+    /// The supervisor's outline of tenants and directories, if the mount may use a stand-in store.
     pub(super) outline: Option<Arc<StoreSummaryMemfd>>,
     watched: Option<WatchedStore>,
 }

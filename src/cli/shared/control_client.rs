@@ -14,6 +14,7 @@ use super::patience::{
     DAEMON_ANSWER_TIMEOUT, HelperProcessTask, MountCallHelperProcess, run_task_in_helper_process,
     run_task_while_store_progresses,
 };
+use crate::channels::protocol;
 use crate::cli::{EarlyExit, print, print_to_stderr};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
@@ -206,7 +207,19 @@ pub(in crate::cli) fn deserialize_reply<T: DeserializeOwned>(sent: &Value) -> Re
 
 /// The status of the mount, as a [`Status`](crate::control::status::Status) or as the JSON that the daemon sent.
 pub(in crate::cli) fn status<T: DeserializeOwned>(mountpoint: &Path) -> Result<T> {
-    parse_status(&read_virtual_file(mountpoint, HelperProcessTask::Status)?)
+    let status = parse_status(&read_virtual_file(mountpoint, HelperProcessTask::Status)?)?;
+    check_version(&status)?;
+    deserialize_reply(&status)
+}
+
+/// Fails if the mount's daemon is too old for this program. One that gives no status passes, since it may only be stuck.
+pub(in crate::cli) fn refuse_older_daemon(mountpoint: &Path) -> Result<()> {
+    let text = read_virtual_file_fixed_timeout(mountpoint, HelperProcessTask::Status);
+    text.and_then(|text| parse_status(&text)).map_or(Ok(()), |status| check_version(&status))
+}
+
+fn check_version(status: &Value) -> Result<()> {
+    protocol::check_daemon(status["version"].as_str().unwrap_or_default())
 }
 
 /// Parses the text of `.fencefs/status`, or a line of `.fencefs/fleet`.

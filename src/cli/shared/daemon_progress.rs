@@ -37,16 +37,17 @@ impl<'a> DaemonProgress<'a> {
         }
     }
 
-    /// Whether one of the phases advances. A daemon that is silent, or too old to tell, shows no progress.
+    /// Whether one of the phases advances. A daemon that is silent shows no progress.
     pub(in crate::cli) fn poll_has_advanced(&mut self) -> bool {
         if self.asked_at.elapsed() < STATUS_POLL_INTERVAL {
             return false;
         }
         let status: Status = control_client::status(self.mountpoint).unwrap_or_default();
         self.asked_at = Instant::now();
-        let own = self.tenant.zip(status.tenant_steps.as_ref()).map(|(tenant, steps)| steps.get(tenant));
-        // A daemon of version 0.4 reports no progress per tenant, so use its progress over all tenants.
-        let steps = own.unwrap_or(Some(&status.steps));
+        let steps = match self.tenant {
+            Some(tenant) => status.tenant_steps.as_ref().and_then(|steps| steps.get(tenant)),
+            None => Some(&status.steps),
+        };
         let count_of = |phase: &LongStepKind| Some((*phase, *steps?.get(phase.name())?));
         let advancing = self.phases.iter().find_map(count_of);
         // Do not show the phase `Deleting`, since `remove-all` shows its own count of deleted records.

@@ -49,7 +49,7 @@ pub(in crate::cli) fn format_time_ago(moment_ms: u64, now_ms: u64) -> String {
     }
 }
 
-/// The period that the counts of a status cover, such as `in the last 3 h`. A daemon up to version 0.8 counts from its start.
+/// The period that the counts of a status cover, such as `in the last 3 h`. A daemon of 0.8.0 counts from its start.
 pub(in crate::cli) fn counted_period(status: &Status) -> String {
     let length = status.counts_since_ms.map(|since| format_time_ago(since, now_ms()));
     length.map_or("in this daemon".to_owned(), |length| format!("in the last {length}"))

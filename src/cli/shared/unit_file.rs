@@ -49,13 +49,9 @@ fn mistake(is_fatal: bool, message: impl Into<String>, cure: impl Into<String>) 
     ConfigMistake { is_fatal, message: message.into(), cure: cure.into() }
 }
 
-/// The configuration file of a process's systemd unit, from its `environ` or, for units before 0.4.0, its `cgroup`.
-pub(in crate::cli) fn conf_path_of_process(environment: &str, cgroups: &str) -> Option<String> {
-    let named =
-        environment.split('\0').find_map(|entry| entry.strip_prefix(CONF_PATH_VARIABLE)?.strip_prefix('='));
-    let instance =
-        cgroups.split(['/', '\n']).find_map(|group| group.strip_prefix("fencefs@")?.strip_suffix(".service"));
-    named.map(str::to_owned).or(instance.map(|name| format!("/etc/fencefs/{name}.conf")))
+/// The configuration file of a process's systemd unit, from its `environ`.
+pub(in crate::cli) fn conf_path_of_process(environment: &str) -> Option<&str> {
+    environment.split('\0').find_map(|entry| entry.strip_prefix(CONF_PATH_VARIABLE)?.strip_prefix('='))
 }
 
 /// The mistakes in the systemd unit's configuration file, if `argv` is the unit's start or reload, not a daemon's restart.
@@ -282,11 +278,9 @@ mod tests {
     const EXAMPLE: &str = include_str!("../../../packaging/systemd/example.conf");
 
     #[test]
-    fn an_older_units_file_follows_from_its_name() {
-        let cgroups = "1:cpu:/\n0::/system.slice/system-fencefs.slice/fencefs@cache.service\n";
-        assert_eq!(conf_path_of_process("DRIVE=\0", cgroups).as_deref(), Some("/etc/fencefs/cache.conf"));
-        assert_eq!(conf_path_of_process("FENCEFS_UNIT_FILE=/other\0", cgroups).as_deref(), Some("/other"));
-        assert_eq!(conf_path_of_process("DRIVE=\0", "0::/system.slice/ssh.service\n"), None);
+    fn a_units_file_is_named_in_its_environment() {
+        assert_eq!(conf_path_of_process("DRIVE=\0FENCEFS_UNIT_FILE=/other\0"), Some("/other"));
+        assert_eq!(conf_path_of_process("DRIVE=\0"), None);
     }
 
     #[test]

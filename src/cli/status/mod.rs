@@ -180,7 +180,7 @@ fn human_readable(
 ) -> String {
     let mut tables = vec![align_columns(&summary(status, now_ms), 0..0)];
     tables.extend((!status.tenants.is_empty()).then(|| tenant_table(&status.tenants)));
-    tables.extend(status.has_tenant_traffic_counts().then(|| traffic_table(status)));
+    tables.extend((!status.tenants.is_empty()).then(|| traffic_table(status)));
     tables.extend(fleet.as_ref().map(|storages| fleet_table(storages, now_ms)));
     tables.extend(printable_line(fleet_error).map(|why| format!("the fleet cannot be shown: {why}\n")));
     tables.join("\n")
@@ -226,9 +226,6 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
         let puts = count_with_noun(served.puts, "put");
         row("hits", Some(format!("{hits} served, {puts}")));
         row("misses", Some(count_with_noun(status.misses, "look-up") + " of missing names"));
-    } else {
-        // An older daemon does not report its puts, which the rows above need, so the hits are compared with the misses.
-        row("hits", status.hits.map(|hits| format_hit_ratio(hits, status.misses)));
     }
     for tenant in &status.tenants {
         let refused = refusals::describe(tenant, now_ms);

@@ -17,8 +17,7 @@ const NO_EVICTION_YET_FOOTNOTE: &str =
 /// The member `sizing` of a status, as JSON or as a table.
 pub(super) fn render(object: &Value, as_json: bool) -> Result<String> {
     let Status { sizing: Some(sizing), tenants, .. } = deserialize_reply(object)? else {
-        let sentence = "the daemon of this mount is too old to estimate sizes; upgrade it";
-        return Err(Error::new(Kind::Invalid, sentence));
+        return Err(Error::new(Kind::Corrupt, "the daemon's status lacks the member `sizing`"));
     };
     if as_json {
         return Ok(format!("{}\n", object["sizing"]));
@@ -69,6 +68,6 @@ mod tests {
             [table, HIT_RATIO_TABLE_LEGEND, NO_EVICTION_YET_FOOTNOTE].concat()
         );
         assert_eq!(render(&status, true).unwrap(), format!("{sizing}\n"));
-        assert!(render(&json!({}), false).unwrap_err().to_string().contains("too old"));
+        assert!(render(&json!({}), false).unwrap_err().to_string().contains("lacks the member"));
     }
 }

@@ -5,10 +5,11 @@ use crate::error::assert_refused;
 
 #[test]
 fn a_status_for_people() {
-    let text = r#"{"name":"fencefs","version":"0.1.0","storage_id":"u","state":"ready","coordinator":"local",
+    let text = r#"{"name":"fencefs","version":"0.8.0","storage_id":"u","state":"ready","coordinator":"local",
         "passthrough":true,"event_loops":2,"keeps_awake":"event_loop",
         "quota_bytes":2147483648,"used_bytes":1073741824,"keys":12,"evict":"lru",
         "evicted_keys":3,"evictions":{"expired":0,"free_space":1,"quota":2},"eviction_errors":0,"hits":30,"misses":10,
+        "served":{"hits":30,"puts":10,"tenants":{}},
         "quarantined":1,"staged_bytes":0,"generation":7,"pending_requests":0,"last_error":null,
         "tenants":[{"name":"default","epoch":0,"state":"ready","keys":12,"bytes":1073741824,"quota_bytes":null},
                    {"name":"a-long-name","epoch":7,"state":"removing","keys":0,"bytes":0,"quota_bytes":1024,"evict":"never"}]}"#;
@@ -17,7 +18,8 @@ state             ready
 used              1 GiB of 2 GiB (50 %)
 keys              12
 staged            0 B
-hits              30 of 40 (75 %)
+hits              30 of 40 (75 %) served, 10 puts
+misses            10 look-ups of missing names
 evicted           3 keys (lru): free space 1, quota 2
 quarantined       1 invalid record
 passthrough       on
@@ -26,11 +28,15 @@ coordinator       local
 generation        7
 removals pending  0
 storage           u
-version           0.1.0
+version           0.8.0
 
 TENANT       STATE     EPOCH  KEYS   USED  QUOTA
 default      ready         0    12  1 GiB      -
 a-long-name  removing      7     0    0 B  1 KiB  never evicts
+
+TENANT       HITS  READ  WRITTEN  EVICTIONS  EVICTED  NEVER READ  MEAN AGE  SERVED
+default         0     -      0 B          0      0 B         0 B         -       -
+a-long-name     0     -      0 B          0      0 B         0 B         -       -
 ";
     assert_eq!(human_readable(&parse_status(text).unwrap(), 0), expected);
 }

@@ -173,7 +173,6 @@ pub(super) struct StatusRatesPerSecond {
     pub(super) hits: f64,
     pub(super) puts: f64,
     pub(super) refusals: f64,
-    misses: f64,
     pub(super) evictions: f64,
     pub(super) read_bytes: f64,
     pub(super) written_bytes: f64,
@@ -190,7 +189,6 @@ impl StatusRatesPerSecond {
             refusals: rate(|it| {
                 it.tenants.iter().flat_map(|t| t.refused_puts.values()).copied().fold(0, u64::saturating_add)
             }),
-            misses: rate(|it| it.misses),
             evictions: rate(|it| it.evicted_keys.unwrap_or(0)),
             read_bytes: rate(|it| {
                 it.tenants.iter().filter_map(|t| t.read_bytes).fold(0, u64::saturating_add)
@@ -282,7 +280,7 @@ fn render_frame(
     lines.extend(layout.row("used", Some((share(used, quota), false)), &holds));
     let (ratio, served) = hit_ratio(status, rates);
     lines.extend(layout.row("hit ratio", Some((ratio, true)), &served));
-    if status.has_tenant_traffic_counts() {
+    if !status.tenants.is_empty() {
         let [read, written] = [rates.read_bytes, rates.written_bytes].map(|rate| format_size(rate as u64));
         lines.extend(layout.row("traffic", None, &format!("{read}/s read, {written}/s written")));
     }
@@ -311,18 +309,14 @@ fn render_frame(
 
 /// The hit ratio since the last reading, or that of all counts if nothing was used meanwhile, and the text beside its bar.
 fn hit_ratio(status: &Status, rates: StatusRatesPerSecond) -> (f64, String) {
-    let (others, other_rate, other_total) = match &status.served {
-        Some(served) => ("puts", rates.puts, served.whole.puts),
-        // An older daemon does not report its puts.
-        None => ("misses", rates.misses, status.misses),
-    };
-    let (hits, other_uses, since) = if rates.hits + other_rate > 0.0 {
-        (rates.hits, other_rate, String::new())
+    let (hits, puts, since) = if rates.hits + rates.puts > 0.0 {
+        (rates.hits, rates.puts, String::new())
     } else {
-        (status.hits.unwrap_or(0) as f64, other_total as f64, format!(" {}", counted_period(status)))
+        let puts = status.served.as_ref().map_or(0, |served| served.whole.puts);
+        (status.hits.unwrap_or(0) as f64, puts as f64, format!(" {}", counted_period(status)))
     };
-    let ratio = hits / (hits + other_uses).max(1e-9);
-    (ratio, format!("{:.0} %{since}, {:.0} hits/s, {other_rate:.0} {others}/s", ratio * 100.0, rates.hits))
+    let ratio = hits / (hits + puts).max(1e-9);
+    (ratio, format!("{:.0} %{since}, {:.0} hits/s, {:.0} puts/s", ratio * 100.0, rates.hits, rates.puts))
 }
 
 /// Renders a usage bar for each of the largest tenants, as many as fit into `rows`.
@@ -392,7 +386,7 @@ mod tests {
 
     fn status() -> Status {
         deserialize_reply(&serde_json::json!({"version": "1", "state": "ready", "passthrough": true, "evict": "lru", "quota_bytes": 4096,
-            "used_bytes": 1024, "keys": 3, "hits": 30, "misses": 10, "evicted_keys": 5, "staged_bytes": 0,
+            "used_bytes": 1024, "keys": 3, "hits": 30, "served": {"puts": 10, "tenants": {}}, "evicted_keys": 5, "staged_bytes": 0,
             "pinned_bytes": 0, "pending_requests": 1, "generation": 7, "last_error": null, "tenants": [
                 {"name": "a", "state": "ready", "keys": 1, "bytes": 256, "quota_bytes": null},
                 {"name": "b", "state": "removing", "keys": 2, "bytes": 768, "quota_bytes": 1024}]}))
@@ -408,7 +402,8 @@ mod tests {
                 "fencefs /m  ready  passthrough, lru, 1",
                 "",
                 "used       ######..................  25 % (1 KiB of 4 KiB), 3 keys",
-                "hit ratio  ##################......  75 % in this daemon, 0 hits/s, 0 misses/s",
+                "hit ratio  ##################......  75 % in this daemon, 0 hits/s, 0 puts/s",
+                "traffic    0 B/s read, 0 B/s written",
                 "evictions  0/s, 5 in all, staged 0 B, pinned 0 B",
                 "removals   1 pending, generation 7",
                 "",
@@ -427,7 +422,7 @@ mod tests {
         let rates = StatusRatesPerSecond::between(&status(), &now, 2.0);
         assert_eq!(rates, StatusRatesPerSecond { hits: 20.0, ..StatusRatesPerSecond::default() });
         let line = &render_frame("/m", &now, rates, (91, 24), PLAIN)[3];
-        assert_eq!(line, "hit ratio  ########################  100 %, 20 hits/s, 0 misses/s");
+        assert_eq!(line, "hit ratio  ########################  100 %, 20 hits/s, 0 puts/s");
     }
 
     #[test]
@@ -451,7 +446,7 @@ mod tests {
         let before = with_puts(30);
         let lines = render_frame("/m", &before, StatusRatesPerSecond::default(), (91, 24), PLAIN);
         assert!(lines[3].ends_with("  50 % in the last 3 h, 0 hits/s, 0 puts/s"), "{lines:?}");
-        assert!(lines[8].ends_with("256 B, 1 key, 25 % served"), "{lines:?}");
+        assert!(lines[9].ends_with("256 B, 1 key, 25 % served"), "{lines:?}");
         let now = Status { hits: Some(39), misses: 1000, ..with_puts(31) };
         assert_eq!(
             hit_ratio(&now, StatusRatesPerSecond::between(&before, &now, 1.0)).1,
@@ -474,7 +469,7 @@ mod tests {
             }
         }
         assert!(
-            render_frame("/m", &status(), StatusRatesPerSecond::default(), (80, 9), PLAIN)[7]
+            render_frame("/m", &status(), StatusRatesPerSecond::default(), (80, 10), PLAIN)[8]
                 .contains("2 more tenants")
         );
     }

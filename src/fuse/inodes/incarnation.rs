@@ -23,7 +23,7 @@ const DAEMON_WRAP_COUNT_MASK: u64 = 0x7f << 48;
 pub struct Incarnation(pub(in crate::fuse) u64);
 
 impl Incarnation {
-    /// The last daemon number before the first wraparound. A supervisor up to version 0.4 can start no later daemon.
+    /// The last daemon number before the first wraparound.
     pub const LAST: Incarnation = Incarnation(0x7f);
 
     /// The daemon with this sequence number. `None` if the number does not fit into 7 bits.
@@ -34,11 +34,6 @@ impl Incarnation {
     /// The daemon's sequence number modulo 128, which is the part that its inode numbers carry.
     pub fn number(self) -> u8 {
         (self.0 & Self::LAST.0) as u8
-    }
-
-    /// The next daemon's sequence number. `None` if that would not fit into 7 bits.
-    pub fn next(self) -> Option<Self> {
-        Some(self.next_with_wraparound()).filter(|next| next.is_before_first_wraparound())
     }
 
     /// The next daemon's sequence number, even if its low 7 bits wrap around.
@@ -97,8 +92,8 @@ mod tests {
     fn each_daemon_knows_its_own_numbers_only() {
         let first = Incarnation::default();
         let last = Incarnation::LAST;
-        let second = first.next().unwrap();
-        assert_eq!((last.next(), second.number(), Incarnation::new(128)), (None, 1, None));
+        let second = first.next_with_wraparound();
+        assert_eq!((second.number(), Incarnation::new(128)), (1, None));
         for number in [0, 1, (1 << DAEMON_NUMBER_SHIFT) - 1, VIRTUAL_FILE_INODE_BIT | 7] {
             assert_eq!(first.tag_inode_or_handle_number(number), number);
             for (a, b) in [(first, second), (second, last), (last, first)] {

@@ -3,8 +3,7 @@
 //! The kernel keeps a registered file until somebody releases its ID, and cannot list the IDs. It gives them out upwards,
 //! and begins again at 1 after the highest (`idr_alloc_cyclic`).
 //!
-//! The table lies in the inode journal's file, before its text, so it works under the supervisor of any release. A daemon
-//! up to version 0.7 keeps no table, and erases all that is before its text.
+//! The table lies in the inode journal's file, before its text, so the supervisor need not know of it.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,7 +20,7 @@ const HIGHEST_BACKING_ID: u32 = i32::MAX as u32;
 
 /// The index of the word that says whether the table lists all backing IDs. Word 0 is the inode journal's header.
 const COMPLETENESS_WORD_INDEX: usize = 1;
-/// Marks the table of backing IDs as complete. No journal text that an older daemon left there can look like it.
+/// Marks the table of backing IDs as complete. No text of the journal can look like it.
 const ID_TABLE_COMPLETE_MAGIC: u64 = 0xffba_c41d_0000_0001;
 /// The index of the table's word with the backing ID that was registered last.
 const LAST_ID_WORD_INDEX: usize = 2;
@@ -52,7 +51,7 @@ pub(super) struct BackingIdRange {
 impl BackingIdRange {
     /// A value of `newest` which says that the range reaches up to the next daemon's first backing ID.
     const OPEN_ENDED: u32 = u32::MAX;
-    /// The range that stands for all passthrough files of an older daemon, which did not record its backing IDs.
+    /// The range that stands for all passthrough files of a daemon whose table was incomplete.
     const UNKNOWN: BackingIdRange = BackingIdRange { oldest: 0, newest: BackingIdRange::OPEN_ENDED };
 
     /// Decodes a slot's word. `None` for 0, which marks a free slot.

@@ -5,8 +5,8 @@
 //! A new daemon that uses passthrough releases the files that were open with passthrough under the last one, and tries no others.
 //! It keeps those whose key still has that value, until their programs have closed them.
 //!
-//! A daemon up to version 0.7 did not note those files.
-//! Its successor tries one number for each open that the mount has served, the latest first, and about 600,000 in a second.
+//! If the last daemon had too many of them to note them all, its successor tries one number for each open that the mount has served.
+//! It tries the latest first, and about 600,000 in a second.
 //! It does so in the background, and a later daemon goes on where it has stopped.
 
 use std::fs::File;

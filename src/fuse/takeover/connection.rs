@@ -85,16 +85,11 @@ impl Connection {
         })
     }
 
-    /// Adopts a FUSE connection whose supervisor is gone. `handed` describes it, and `answer` is its reply to FUSE_INIT.
-    pub fn take_up(device: OwnedFd, handed: ConnectionInfo, answer: Vec<u8>, known: File) -> Connection {
-        Connection::inherit(device, handed, Some(answer), known)
-    }
-
-    /// Like [`Connection::take_up`], but the FUSE_INIT reply `answer` is optional. Without it no daemon can take over.
+    /// Adopts another supervisor's FUSE connection. `handed` describes it, and `answer` is its reply to FUSE_INIT.
     pub(crate) fn inherit(
         device: OwnedFd,
         handed: ConnectionInfo,
-        answer: Option<Vec<u8>>,
+        answer: Vec<u8>,
         known: File,
     ) -> Connection {
         let ConnectionInfo { incarnation, connection: number, first_message, .. } = handed;
@@ -105,7 +100,7 @@ impl Connection {
             mount: None,
             number,
             first_message,
-            answer,
+            answer: Some(answer),
             next,
             known,
             abort,

@@ -3,8 +3,8 @@
 //! The name of a long option of `mount` becomes that option, and goes through the same parser. Options for the kernel are
 //! passed on, and those of mount(8) and systemd are ignored. Anything else is a usage error.
 //!
-//! `x-fencefs.NAME` is the option NAME in a version that has it. Every other version ignores it, as 0.5.0 ignores
-//! all of `x-*`. So the Helm chart needs only one command line for the images of all versions.
+//! `x-fencefs.NAME` is the option NAME in a version that has it. Every other version ignores it, so one line
+//! suits several versions.
 
 use std::ffi::OsString;
 

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 
 use self::OptionForwarding::{Both, Command, CommandLineOnly, Daemon, Supervisor};
-use self::OptionReloadRule::{ByCommand, Changes, Fixed, Ignored};
+use self::OptionReloadRule::{Changes, Fixed, Ignored};
 use self::OptionVisibility::{Everybody, Host, Nobody};
 use crate::cli::mount::args::MountArgs;
 use crate::config::Passthrough;
@@ -27,9 +27,7 @@ pub(in crate::cli::mount) enum OptionForwarding {
 pub(in crate::cli::mount) enum OptionReloadRule {
     /// The option has no effect on a running mount.
     Ignored,
-    /// The reloading command itself acts on the option, whatever the supervisor's version.
-    ByCommand,
-    /// The new daemon applies the option's new value.
+    /// The option's new value takes effect.
     Changes,
     /// The option cannot change while mounted. The fields are its name for messages, and a test for a changed value.
     Fixed(&'static str, fn(&MountArgs, &MountArgs) -> bool),
@@ -73,9 +71,9 @@ const OPTIONS: &[(&str, OptionForwarding, OptionReloadRule, OptionVisibility)] =
     ("take-over", Supervisor, Ignored, Nobody),
     ("probation", Daemon, Changes, Everybody),
     ("watchdog", Both, Changes, Everybody),
-    ("seal-mountpoint", Both, ByCommand, Everybody),
+    ("seal-mountpoint", Both, Changes, Everybody),
     ("make-mountpoint", Daemon, Ignored, Everybody),
-    ("require-drive", Daemon, ByCommand, Host),
+    ("require-drive", Daemon, Changes, Host),
     ("read-only", Daemon, KERNEL_OPTIONS_RELOAD_RULE, Everybody),
     ("allow-other no-allow-other", Daemon, ALLOW_OTHER_RELOAD_RULE, Everybody),
     ("allow-idmap", Daemon, Fixed("--allow-idmap", |old, new| old.allow_idmap != new.allow_idmap), Everybody),

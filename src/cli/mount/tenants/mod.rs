@@ -8,8 +8,8 @@ pub(super) mod in_place;
 
 use super::args::MountArgs;
 use super::stand_in;
-use crate::channels::launch::{self, APPLIES_TENANTS_VARIABLE};
 use crate::channels::stand_in::StandInDir;
+use crate::cli::mount::in_force::is_restart_without_reload;
 use crate::cli::print_to_stderr;
 use crate::cli::shared::mountpoint;
 use crate::config::TenantsFile;
@@ -55,8 +55,8 @@ fn save_if_applied_to_stand_in(applied_to: &Store, file: &TenantsFile) {
 /// The tenants file that a starting daemon has yet to apply.
 pub(super) struct PendingTenantsFile {
     file: Result<Option<TenantsFile>>,
-    /// Whether this start must apply the file. `None` under a supervisor of version 0.3, where a mistake is not fatal.
-    applies: Option<bool>,
+    /// Whether this start must apply the file.
+    applies: bool,
     /// Whether the store has served this mount before, so that the mount keeps its old settings if this daemon fails.
     continues_mount: bool,
     /// The directory of the stand-in store that served before this daemon, if there was one.
@@ -72,11 +72,8 @@ impl PendingTenantsFile {
         continues_mount: bool,
         in_force: &mut Option<String>,
     ) -> PendingTenantsFile {
-        let applies = match args.connection_from_supervisor() {
-            Some(_) => launch::read_bool_variable(APPLIES_TENANTS_VARIABLE),
-            None => Some(true),
-        };
-        let stand_in = (applies == Some(false)).then(stand_in::stand_in_dir_of_supervisor).flatten();
+        let applies = args.connection_from_supervisor().is_none() || !is_restart_without_reload();
+        let stand_in = (!applies).then(stand_in::stand_in_dir_of_supervisor).flatten();
         let owed = stand_in.as_ref().and_then(StandInDir::saved_tenants_file);
         let store_lacks_file = owed.is_some();
         let file = match (&args.tenants, in_force.take().or(owed)) {
@@ -101,7 +98,7 @@ impl PendingTenantsFile {
         } else {
             self.store_lacks_file
         };
-        if self.applies == Some(false) && !needs_file {
+        if !self.applies && !needs_file {
             file.iter().flatten().for_each(|file| store.tenants().remember_declarations(file));
             return Ok(());
         }
@@ -123,7 +120,7 @@ impl PendingTenantsFile {
             Ok(())
         };
         match file.and_then(|file| file.map_or(Ok(()), declare)) {
-            Err(e) if self.applies != Some(true) => {
+            Err(e) if !self.applies => {
                 let message = format!("the tenants stay as they were: {e}");
                 log::error!("{message}");
                 store.errors().note_private_error(message);
