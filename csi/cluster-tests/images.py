@@ -11,8 +11,6 @@ from host import TOP, run
 from pods import Podman, pod_spec
 
 RELEASE = Path(os.environ["FENCEFS_TEST_RELEASE"])
-CHART_RELEASE = Path(os.environ["FENCEFS_TEST_CHART_RELEASE"])
-LAST_RELEASE = Path(os.environ["FENCEFS_TEST_LAST_RELEASE"])
 OLD_TAG = "mirrored"
 # Each image's program, and its option of scripts/image.
 BUILDS = {"fencefs": ["fencefs"], "fencefs-csi": ["fencefs-csi", "--csi"], "fencefs-adapters": ["fencefs-csi", "--adapters"]}
@@ -39,15 +37,15 @@ def load_sidecars():
 
 
 def load_release():
-    """The images of 0.4.0, under the names that its manifests have."""
+    """The images of 0.8.0, under the names that its manifests have."""
     for program in ("fencefs", "fencefs-csi"):
-        cluster("image", f"{program}:0.4.0", RELEASE / program)
+        cluster("image", f"{program}:0.8.0", RELEASE / program)
 
 
-def load_programs(release, tag):
-    """The images of an earlier release, under a tag that does not tell their version."""
+def load_programs(tag):
+    """The images of 0.8.0, under a tag that does not tell their version."""
     for program in ("fencefs", "fencefs-csi"):
-        cluster("image", f"{REGISTRY}/{program}:{tag}", release / program)
+        cluster("image", f"{REGISTRY}/{program}:{tag}", RELEASE / program)
 
 
 def load_vllm():

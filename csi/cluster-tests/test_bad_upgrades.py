@@ -1,4 +1,4 @@
-"""An upgrade from the chart of 0.6.0, and then to images that are missing or crash."""
+"""An upgrade from the chart of 0.8.0, and then to images that are missing or crash."""
 
 import json
 
@@ -22,7 +22,7 @@ from cluster import (
     uninstall,
     wait_for_daemon_sets,
 )
-from images import LAST_RELEASE, load_programs
+from images import RELEASE, load_programs
 from load import assert_advances, writer
 
 # It passes as an init container. Without a probe, it is ready until it exits.
@@ -55,13 +55,13 @@ def assert_stops_early(program, field, tag):
 
 @pytest.mark.parametrize("program", ["helm", HELM_3], ids=["helm4", "helm3"])
 def test_a_bad_upgrade_stops_at_one_node_and_fails_no_call(program):
-    load_programs(LAST_RELEASE, "last")
+    load_programs("last")
     for image in ("fencefs", "fencefs-csi"):
         cluster("import", f"{REGISTRY}/{image}:crashing", STATE / "busybox", f'"Entrypoint": ["/bin/sh", "-c", "{CRASH}", "sh"]')
     kubectl("label", "nodes", *NODES, "fencefs=yes")
     values = f"image.registry={REGISTRY},image.tag=last,sidecars.registry={REGISTRY},sharedOnly=true,daemon.maxWait=none"
     options = ["--create-namespace", f"--set={values}", "--set=driver.extraArgs={--claim-check-interval=3}"]
-    helm("install", "fencefs", LAST_RELEASE / "packaging/helm/fencefs", *options, program=program)
+    helm("install", "fencefs", RELEASE / "packaging/helm/fencefs", *options, program=program)
     wait_for_daemon_sets()
     start(shared_claim("cache"), *(writer(node, "cache", node) for node in NODES))
     assert_advances(*NODES)

@@ -1,4 +1,4 @@
-"""The chart on drives, and upgrades from the manifests of 0.4.0."""
+"""The chart on drives, and upgrades from the manifests of 0.8.0."""
 
 import shutil
 
@@ -106,7 +106,7 @@ def apply_todays_manifests():
     """As docs/containers.md says, but calls wait for the new daemon."""
     copy = shutil.copytree(MANIFESTS, STATE / "manifests", dirs_exist_ok=True)
     daemon = copy / "daemonset.yaml"
-    daemon.write_text(daemon.read_text().replace("x-fencefs.max-wait=1s", "x-fencefs.no-max-wait"))
+    daemon.write_text(daemon.read_text().replace("--options=max-wait=1s", "--options=no-max-wait"))
     images = ("fencefs", "fencefs-csi", "csi-node-driver-registrar", "csi-provisioner")
     with (copy / "kustomization.yaml").open("a") as file:
         file.write("images:\n" + "".join(f"  - {{name: {name}, newName: {REGISTRY}/{name}}}\n" for name in images))
@@ -119,7 +119,7 @@ def adopt():
 
 
 @pytest.mark.parametrize("steps", [[adopt], [apply_todays_manifests, adopt]], ids=["chart", "manifests"])
-def test_an_upgrade_from_the_manifests_of_0_4_0_fails_no_call(steps):
+def test_an_upgrade_from_the_manifests_of_0_8_0_fails_no_call(steps):
     load_release()
     for node in NODES:
         on(node, "mkdir", "-p", f"{OF_MANIFESTS}/store")

@@ -31,7 +31,7 @@ from cluster import (
     wait_for_daemon_sets,
 )
 from host import run
-from images import CHART_RELEASE, OLD_TAG, load_own, load_programs, load_sidecars
+from images import OLD_TAG, RELEASE, load_own, load_programs, load_sidecars
 from load import assert_advances, assert_keeps_volumes, writer
 
 UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30, "m": 1, "": 1000}
@@ -60,13 +60,13 @@ def engine(node):
     return described
 
 
-def fill_cluster_of_0_5_0(program="helm"):
-    """Installs 0.5.0 with a label of the user's own, as its manual advises, and starts an engine on each node."""
-    load_programs(CHART_RELEASE, OLD_TAG)
+def fill_cluster_of_0_8_0(program="helm"):
+    """Installs 0.8.0 with a label of the user's own, as its manual advises, and starts an engine on each node."""
+    load_programs(OLD_TAG)
     kubectl("label", "nodes", *NODES, "fencefs=yes", "pool=gpu")
     values = f"image.registry={REGISTRY},image.tag={OLD_TAG},sidecars.registry={REGISTRY},nodeSelector.pool=gpu,nodeSelector.fencefs=null"
     options = ["--create-namespace", f"--set={values}", "--set=driver.extraArgs={--claim-check-interval=3}"]
-    helm("install", "fencefs", CHART_RELEASE / "packaging/helm/fencefs", *options, program=program)
+    helm("install", "fencefs", RELEASE / "packaging/helm/fencefs", *options, program=program)
     wait_for_daemon_sets()
     start(shared_claim("cache"), *map(engine, NODES))
     assert_advances(*NODES)
@@ -100,7 +100,7 @@ def assert_daemon_keeps_reserved_weight(node):
 
 
 def test_engines_on_full_nodes_outlast_upgrades_and_ten_rollbacks():
-    fill_cluster_of_0_5_0()
+    fill_cluster_of_0_8_0()
     for values in (TODAYS_IMAGES, "--set=drive.size=70%,podLabels.round=second"):
         replace_daemons("upgrade", "fencefs", CHART, "--reuse-values", values)
 
@@ -121,16 +121,14 @@ def test_engines_on_full_nodes_outlast_upgrades_and_ten_rollbacks():
     uninstall()
 
 
-def test_helm_3_upgrades_the_chart_then_the_images_and_returns_to_0_5_0():
-    fill_cluster_of_0_5_0(HELM_3)
+def test_helm_3_upgrades_the_chart_then_the_images_and_returns_to_0_8_0():
+    fill_cluster_of_0_8_0(HELM_3)
     replace_daemons("upgrade", "fencefs", CHART, "--reuse-values", program=HELM_3)
     before = reservations()
     replace_daemons("upgrade", "fencefs", CHART, "--reuse-values", TODAYS_IMAGES, program=HELM_3)
     assert reservations() == before
     assert_daemon_keeps_reserved_weight("node1")
     assert {"--max-wait=1s", "--min-free-inodes=10%", "--metrics-listen=[::]:9469"} <= set(status()["options"])
-    # As the manual says.
-    kubectl("-n", "fencefs", "delete", "daemonset", "fencefs-reservation", "--cascade=foreground", WAIT)
     replace_daemons("rollback", "fencefs", "1", program=HELM_3)
     upgrade(TODAYS_IMAGES)
     assert_engines_outlast_rollout()
