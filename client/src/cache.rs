@@ -1,7 +1,6 @@
 //! The calls of the library: checks arguments and starts jobs.
 
 use std::io::{Error, Result};
-use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -15,8 +14,7 @@ use crate::drive::Drive;
 use crate::drives::DriveDispatcher;
 use crate::error::{invalid_input_error, is_missing_drive};
 use crate::feed::{Event, EventFeed};
-use crate::job::{Completion, Job, KeyNameAndBufferLayout, Report};
-use crate::mailbox::Mailbox;
+use crate::job::{Job, KeyNameAndBufferLayout, Report};
 use crate::name;
 use crate::options::Options;
 use crate::plan::JobKind;
@@ -39,7 +37,6 @@ pub struct Cache<B: Buffer = Vec<u8>> {
     drives: Vec<Arc<Drive>>,
     dispatcher: Arc<DriveDispatcher<B>>,
     watchdog: Arc<JobWatchdog<B>>,
-    completed: Arc<Mailbox<Completion<B>>>,
     counters: Arc<CallCounters>,
     feed: EventFeed,
     patience: Duration,
@@ -62,7 +59,6 @@ impl<B: Buffer> Cache<B> {
             dispatcher: Arc::new(DriveDispatcher::new(&drives)?),
             drives: drives.clone(),
             watchdog: Arc::new(JobWatchdog::new()),
-            completed: Arc::new(Mailbox::new()?),
             counters: Arc::default(),
             feed,
             patience: MAX_WAIT_FOR_DAEMON.min(options.timeout),
@@ -104,13 +100,6 @@ impl<B: Buffer> Cache<B> {
         self.drives.iter().for_each(|drive| drop(drive.directory.description.set(text.to_owned())));
     }
 
-    /// Like [`execute`](Self::execute), without the details of the report.
-    #[deprecated(note = "use `execute`")]
-    #[expect(deprecated, reason = "its argument is deprecated with it")]
-    pub fn run(&self, keys: &[impl AsRef<str>], request: crate::Request<B>) -> Result<Completion<B>> {
-        Ok(self.execute(keys, request.into())?.completion)
-    }
-
     /// Runs a job and waits for it. Only a wrong argument is an error.
     pub fn execute(&self, keys: &[impl AsRef<str>], operation: Operation<B>) -> Result<Report<B>> {
         if matches!(operation, Operation::Put(_) | Operation::Add(_)) {
@@ -121,14 +110,6 @@ impl<B: Buffer> Cache<B> {
         let (sender, done) = mpsc::channel();
         self.start_job(keys, operation, move |report| drop(sender.send(report)))?;
         done.recv().map_err(Error::other)
-    }
-
-    /// Starts a job and returns its id, without waiting for a drive. [`Self::completions`] later returns the result.
-    #[deprecated(note = "use `start`, and have it push the report into a `Mailbox`")]
-    #[expect(deprecated, reason = "its argument is deprecated with it")]
-    pub fn submit(&self, keys: &[impl AsRef<str>], request: crate::Request<B>) -> Result<u64> {
-        let completed = Arc::clone(&self.completed);
-        self.start(keys, request.into(), move |report| _ = completed.push(report.completion))
     }
 
     /// Starts a job and returns its id, without waiting for a drive. `deliver` runs on any thread, and must not block.
@@ -142,12 +123,6 @@ impl<B: Buffer> Cache<B> {
             self.check_drives();
         }
         self.start_job(keys, operation, deliver)
-    }
-
-    /// Takes the jobs of [`submit`](Self::submit) that have ended. The cache's descriptor is readable while there are some.
-    #[deprecated(note = "use `start` and `Mailbox::take`")]
-    pub fn completions(&self) -> Vec<Completion<B>> {
-        self.completed.take()
     }
 
     /// Waits until no job is unfinished.
@@ -259,19 +234,11 @@ fn validate_options(directories: usize, options: &Options) -> Result<()> {
     }
 }
 
-impl<B: Buffer> AsFd for Cache<B> {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.completed.as_fd()
-    }
-}
-
 impl<B: Buffer> Drop for Cache<B> {
     fn drop(&mut self) {
         self.watchdog.close();
         // Close the event feeds and let status reads end, because their open files would keep the mounts busy.
         self.feed.close(self.patience);
         self.wait_for_status();
-        // The buffers are freed here rather than by whichever thread ends last.
-        drop(self.completed.take());
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct DriveStatus {
     /// `None` in a plain directory (one that is not on a fencefs mount), as is `epoch`.
     pub(crate) storage_id: Option<Arc<str>>,
     pub(crate) epoch: Option<u64>,
-    /// Whether the epoch may result from a removal of this tenant. Always true for daemons up to 0.7, which omit it.
+    /// Whether the epoch may result from a removal of this tenant. It is true if the status does not say.
     pub(crate) was_cleared: bool,
     pub(crate) is_removing: bool,
     pub(crate) is_fleet: bool,
@@ -305,7 +305,8 @@ impl Tenant {
     }
 }
 
-/// Why a stand-in store serves the mount instead of the real one, if it does. Version 0.5 names only the missing drive.
+/// Why a stand-in store serves the mount instead of the real one, if it does. A daemon of 0.5 names only the missing drive,
+/// and its stand-in must not pass for the store, or a deletion would report stored keys as absent.
 fn stand_in_store_reason(status: &Value) -> Option<String> {
     let missing = || status["missing_drive"].as_str().map(|drive| format!("the drive {drive} cannot serve"));
     status["stand_in"].as_str().map(str::to_owned).or_else(missing)

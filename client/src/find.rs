@@ -33,7 +33,7 @@ struct FindIoctlArgument {
 /// Whether a key has a time to live, or why it was not found.
 pub(crate) type HasTtlOrErrno = rustix::io::Result<bool>;
 
-/// Makes the find ioctl in a tenant. Its calls fail as a whole if the daemon is too old or a sandbox forbids the ioctl.
+/// Makes the find ioctl in a tenant. Its calls fail as a whole if a sandbox forbids the ioctl.
 pub(crate) struct IoctlKeyFinder<'a> {
     by_key: File,
     /// The path from the tenant's directory to the keys.

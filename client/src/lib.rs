@@ -66,5 +66,3 @@ pub use mailbox::Mailbox;
 pub use options::Options;
 pub use removal::ClearOptions;
 pub use request::Operation;
-#[expect(deprecated, reason = "programs of earlier versions use it")]
-pub use request::Request;

@@ -1,22 +1,8 @@
 //! What a caller can ask for.
 
-#![expect(deprecated, reason = "this file defines `Request` and converts it")]
-
 use std::time::Duration;
 
 use crate::plan::JobKind;
-
-/// A put, get or presence check of keys. The deprecated predecessor of [`Operation`], which has more variants.
-#[derive(Debug)]
-#[deprecated(note = "use `Operation`")]
-pub enum Request<B> {
-    /// As [`Operation::Put`].
-    Put(Vec<B>),
-    /// As [`Operation::Get`].
-    Get(Vec<B>),
-    /// As [`Operation::Contains`].
-    Contains,
-}
 
 /// What to do with a batch of keys. `Put`, `Add` and `Get` take one buffer for each key. Later versions may add variants.
 #[derive(Debug)]
@@ -44,16 +30,6 @@ pub enum Operation<B> {
     Retain(Duration),
     /// Ends the protection that `Retain` gave the keys, but leaves permanent pins. A result is true if the key exists.
     Release,
-}
-
-impl<B> From<Request<B>> for Operation<B> {
-    fn from(request: Request<B>) -> Self {
-        match request {
-            Request::Put(buffers) => Operation::Put(buffers),
-            Request::Get(buffers) => Operation::Get(buffers),
-            Request::Contains => Operation::Contains,
-        }
-    }
 }
 
 impl<B> Operation<B> {

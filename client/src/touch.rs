@@ -44,7 +44,7 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDr
                 // A new modification time would falsify the value's age, and lose the value if the disk then fails a write.
                 Some(Ok(false)) => touch(&own, key, TouchEffectOnTtl::Kept),
                 None if own.directory.is_outside_fencefs() => touch(&own, key, TouchEffectOnTtl::Kept),
-                // The key has a time to live, or may have one, since an older daemon does not tell.
+                // The key has a time to live, or may have one, if the ioctl has failed.
                 _ => touch(&own, key, TouchEffectOnTtl::Postponed),
             };
             own.record_key_result(key, "touch", result);

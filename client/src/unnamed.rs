@@ -34,7 +34,7 @@ pub(crate) struct UnnamedFile {
 }
 
 impl UnnamedFile {
-    /// Creates an unnamed file in the keys' directory. `None` if the daemon or the kernel is too old.
+    /// Creates an unnamed file in the keys' directory. `None` if the kernel is too old.
     pub(crate) fn create(directory: &DriveDirectory, wants_direct: bool) -> Result<Option<UnnamedFile>> {
         let create = || buffer::open(&directory.key_path(""), OFlags::WRONLY | OFlags::TMPFILE, wants_direct);
         let created = match create() {

@@ -131,7 +131,7 @@ struct fencefs_find {
  *
  * - EINVAL: `version` or a flag is unknown, `count` or `reserved` is out of range, or `keys` has fewer than
  *   `count` keys.
- * - ENOTTY: The descriptor is not that of a `by-key` directory, or the daemon is of version 0.3.0 or older.
+ * - ENOTTY: The descriptor is not that of a `by-key` directory.
  */
 
 /* Loading keys. Make these calls on the keys' directory, with file names in `keys`. */
@@ -181,7 +181,6 @@ struct fencefs_find {
  * - ENOTCONN: The channel does not belong to the running daemon. Get a new channel with `CONNECT`.
  * - EAGAIN: The channel still has an unread message, or the unread messages on all of the tenant's channels
  *   would hold more than 512 descriptors.
- * - ENOTTY: The daemon is of version 0.4.0 or older.
  */
 
 /* Protects keys from eviction and expiry. Make the call on TENANT/.fencefs/control. */

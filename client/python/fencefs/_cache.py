@@ -169,7 +169,7 @@ class Cache:
         """Protects keys, given in the order of their prompt, from eviction and expiry for `seconds`. Tells which are protected.
 
         A later deadline stays. If the tenant reaches its limit for pins, that key and those after it count as `failed`.
-        Each drive has its own limit. This is no use of the keys, and all fail with a daemon of 0.4.0 or older.
+        Each drive has its own limit. This is no use of the keys.
         """
         return self._run("retain", keys, _retention(seconds))
 
