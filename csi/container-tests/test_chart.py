@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("helm"), reason="needs helm, wh
 
 CHART = TOP / "packaging/helm/fencefs"
 NOTHING = {"cpu": "0", "memory": "0"}
-INODES = "--options=x-fencefs.min-free-inodes"
+INODES = "--options=min-free-inodes"
 MONITORING = "monitoring.podMonitor=true,monitoring.alerts=true,monitoring.dashboard=true,monitoring.labels.release=mine"
 
 
@@ -53,11 +53,6 @@ def test_the_manual_lists_every_host_path():
             paths = [volume["hostPath"]["path"] for volume in volumes if "hostPath" in volume]
             mounted |= {(name, re.sub("^/(kubelet|drive)", lambda top: top[1].upper(), path)) for path in paths}
     assert listed == mounted
-
-
-def test_a_driver_of_0_7_still_gets_the_directories_of_the_logs():
-    volumes = pod_of(render("image.tag=0.7.0-mirrored"), "fencefs-csi")["volumes"]
-    assert "/var/log/pods" in [volume["hostPath"]["path"] for volume in volumes]
 
 
 def test_the_manifests_are_what_the_chart_renders():
@@ -138,8 +133,7 @@ def test_a_value_that_is_left_blank_is_an_empty_one():
     assert ("DaemonSet", "fencefs-reservation") not in render("daemon.resources=null")
 
 
-def test_the_values_of_0_5_0_get_todays_defaults(tmp_path):
-    """`--reuse-values` replaces the chart's defaults with the older ones."""
+def test_missing_values_get_todays_defaults(tmp_path):
     fields = {
         "image": "registry tag pullSecrets",
         "sidecars": "registry registrarTag provisionerTag",
@@ -148,7 +142,7 @@ def test_the_values_of_0_5_0_get_todays_defaults(tmp_path):
         "driver": "extraArgs",
     }
     today = yaml.safe_load((CHART / "values.yaml").read_text())
-    old = {name: today[name] for name in ("nodeSelector", "tolerations", "kubeletDir", "etcd", "monitoring", "erase")}
+    old = {name: today[name] for name in ("nodeSelector", "tolerations", "kubeletDir", "etcd", "monitoring", "erase", "defaultsVersion")}
     old |= {name: {field: today[name][field] for field in words.split()} for name, words in fields.items()}
     copy = shutil.copytree(CHART, tmp_path / "copy", symlinks=True)
     (copy / "values.yaml").write_text(yaml.safe_dump(old))
@@ -157,11 +151,11 @@ def test_the_values_of_0_5_0_get_todays_defaults(tmp_path):
     assert renderings[0] == renderings[1] and tokens[0] != tokens[1]
 
 
-def test_the_defaults_of_0_6_0_give_way_unless_they_are_chosen():
+def test_the_defaults_of_a_chart_before_0_7_0_are_refused_unless_they_are_chosen():
     old = "rollout.drivers=100,reservation.priorityClassName=fencefs"
-    assert render(f"{old},defaultsVersion=null") == render("erase=false")
-    for values, at_once in ((old, 100), ("rollout.drivers=7,defaultsVersion=null", 7)):
-        assert render(values)["DaemonSet", "fencefs-csi"]["spec"]["updateStrategy"]["rollingUpdate"] == {"maxUnavailable": at_once}
+    with pytest.raises(ChildProcessError, match="--reset-then-reuse-values"):
+        render(f"{old},defaultsVersion=null")
+    assert render(old)["DaemonSet", "fencefs-csi"]["spec"]["updateStrategy"]["rollingUpdate"] == {"maxUnavailable": 100}
 
 
 def test_each_rollout_stops_early():
@@ -202,12 +196,11 @@ def test_the_wait_and_the_inodes_can_be_left_unbounded():
     assert not re.search("max-wait=|min-free-inodes", str(arguments))
 
 
-@pytest.mark.parametrize("value", ["tag=mine", "tag=0.5.0", "tag=99.0.0", "driverDigest=sha256:" + "0" * 64])
-def test_an_image_that_may_be_of_0_5_0_gets_arguments_that_it_knows(value):
-    containers = containers_of(render(f"image.{value}") | render(f"image.{value},erase=true"))
-    assert containers["check"]["args"] == ["--version"]
-    for name, command in (("binder", "bind-claims"), ("reservation", "idle")):
-        assert "--mount=/unused" in containers[name]["args"] and containers[name]["env"][0]["value"] == command
+@pytest.mark.parametrize("value", ["tag=mine", "driverDigest=sha256:" + "0" * 64])
+def test_every_image_gets_the_same_commands(value):
+    containers = containers_of(render(f"image.{value}") | render(f"image.{value},erase=true,kubeletDir=/k,drive.path=/d"))
+    assert containers["check"]["args"] == ["await-erased", "/k", "kubelet:/d", "kubelet:/k/fencefs"]
+    assert [containers[name]["args"] for name in ("binder", "reservation")] == [["bind-claims"], ["idle"]]
 
 
 def test_a_request_may_equal_its_limit_in_another_unit():

@@ -62,12 +62,11 @@ impl StoreStatus {
     /// Why a stand-in store is served in place of the real one. `None` if none is, or if the store is merely being opened.
     fn stand_in_store_reason(&self) -> Option<&'static str> {
         self.missing_drive.as_ref()?;
-        Some(match self.stand_in_cause.as_deref() {
-            // A daemon before 0.8.0 names no cause.
-            Some("drive") | None => "the disk of the node's fencefs store is missing",
-            Some("coordinator") => "the node's fencefs store cannot join its fleet",
-            Some("daemon") => "the daemon of the node's fencefs store does not start",
-            Some(_) => "the node's fencefs store does not open",
+        Some(match self.stand_in_cause.as_deref()? {
+            "drive" => "the disk of the node's fencefs store is missing",
+            "coordinator" => "the node's fencefs store cannot join its fleet",
+            "daemon" => "the daemon of the node's fencefs store does not start",
+            _ => "the node's fencefs store does not open",
         })
     }
 }
@@ -223,9 +222,7 @@ impl OpenedCacheMount {
             Ok(_) if value != *wanted => {
                 rustix::fs::fsetxattr(&directory, KEEP_DIRECTORIES, wanted, XattrFlags::empty())
             }
-            // A daemon before 0.2.0 does not have the attribute.
-            Ok(_) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
-            Err(e) => Err(e),
+            read => read.map(drop),
         };
         set.map_err(|e| os_error(format!("cannot set {KEEP_DIRECTORIES} of tenant {id}"), e))
     }

@@ -74,16 +74,6 @@ enum Command {
     },
     /// Do nothing until SIGTERM. The chart runs this in the pod that reserves the daemon's memory
     Idle,
-    /// Keep a pod's CPU weight at least as high as a request of MILLICORES would make it. A failure is only
-    /// logged
-    KeepCpuWeight {
-        /// The path of the node's /sys/fs/cgroup
-        cgroups: PathBuf,
-        /// The pod's metadata.uid
-        pod_uid: String,
-        /// The request, in thousandths of a core
-        millicores: u64,
-    },
     /// Copy the Python package with the engines' adapters into DIRECTORY
     CopyAdapters {
         /// Where to copy the package: a volume that the engine has in its PYTHONPATH
@@ -191,8 +181,8 @@ struct ServeCsiArgs {
     node_root: PathBuf,
 }
 
-/// Parses the arguments, or instead the words of `FENCEFS_CSI_COMMAND` if that is set. If the Helm chart cannot tell an
-/// image's version, it passes newer commands this way, together with arguments that make version 0.5.0 do nothing.
+/// Parses the arguments, or instead the words of `FENCEFS_CSI_COMMAND` if that is set. The chart of 0.8.0 passes commands
+/// this way to an image of another tag. Its arguments then do nothing, and would let the check after `erase` pass.
 fn parse_command_line() -> CommandLine {
     match std::env::var("FENCEFS_CSI_COMMAND") {
         Ok(words) => CommandLine::parse_from(["fencefs-csi"].into_iter().chain(words.split_whitespace())),
@@ -238,9 +228,6 @@ pub fn run() -> ExitCode {
             bind_claims(driver_name, kubeconfig.as_deref())
         }
         Some(Command::Idle) => new_runtime().and_then(run_until_signal),
-        Some(Command::KeepCpuWeight { cgroups, pod_uid, millicores }) => {
-            cpu_weight::maintain_pod_weight(&cgroups, &pod_uid, millicores)
-        }
         Some(Command::CopyAdapters { directory, from }) => adapters::copy_python_package(&from, &directory),
         None => args.serve.ok_or_else(|| missing_field_error("--endpoint")).and_then(start),
     };

@@ -20,29 +20,18 @@ const MAX_CGROUP_SEARCH_DEPTH: usize = 6;
 const CGROUP_ROOT_DIR: &str = "sys/fs/cgroup";
 /// kubelet links each container's log, NAMESPACE_POD_UID/CONTAINER/N.log, here. The logs themselves are not mounted.
 const CONTAINER_LOG_LINKS_DIR: &str = "var/log/containers";
-/// The directory of the pods' logs. The manifests of fencefs 0.7.0 mount it instead of `CONTAINER_LOG_LINKS_DIR`.
-const POD_LOGS_DIR: &str = "var/log/pods";
 const DAEMON_CONTAINER: &str = "fencefs";
-
-/// Keeps raising one pod's CPU weight to that of a request of `millicores`. The manifests of fencefs 0.6.0 use this.
-pub(crate) fn maintain_pod_weight(cgroups: &Path, pod_uid: &str, millicores: u64) -> ! {
-    let pod = find_pod_cgroup(cgroups, pod_uid);
-    repeat_and_log_failures(|| vec![pod.clone().and_then(|pod| raise_weight(&pod, millicores))])
-}
 
 /// Keeps raising the CPU weight of the daemon's pods, of which a rollout runs two. `node` is the path of the node's root.
 pub(crate) fn maintain_daemon_pod_weights(node: &Path, namespace: &str, millicores: u64) -> ! {
     let mut known = HashMap::new();
-    repeat_and_log_failures(|| match find_daemon_pod_cgroups(node, namespace, &mut known) {
-        Ok(pods) => pods.iter().map(|pod| raise_weight(pod, millicores)).collect(),
-        Err(e) => vec![Err(e)],
-    })
-}
-
-fn repeat_and_log_failures(mut round: impl FnMut() -> Vec<Result<()>>) -> ! {
     let mut failures = FailureLogDeduplicator::default();
     loop {
-        failures.log("calls can be slow on a busy node unless you set daemon.ownRequests.cpu", round());
+        let results = match find_daemon_pod_cgroups(node, namespace, &mut known) {
+            Ok(pods) => pods.iter().map(|pod| raise_weight(pod, millicores)).collect(),
+            Err(e) => vec![Err(e)],
+        };
+        failures.log("calls can be slow on a busy node unless you set daemon.ownRequests.cpu", results);
         thread::sleep(WEIGHT_CHECK_INTERVAL);
     }
 }
@@ -59,7 +48,7 @@ fn find_daemon_pod_cgroups(
         // A pod's logs outlast its cgroup.
         if !known.contains_key(logs)
             && let Some(uid) = pod_uid_if_in_namespace(namespace, logs)
-            && let Ok(cgroup) = find_pod_cgroup(&node.join(CGROUP_ROOT_DIR), uid)
+            && let Some(cgroup) = find_pod_cgroup(&node.join(CGROUP_ROOT_DIR), uid)
         {
             known.insert(logs.to_owned(), cgroup);
         }
@@ -77,9 +66,7 @@ fn find_daemon_pod_cgroups(
 /// The log directories of the node's containers, which need not exist here.
 fn container_log_directories(node: &Path) -> BTreeSet<PathBuf> {
     let links = fs::read_dir(node.join(CONTAINER_LOG_LINKS_DIR)).into_iter().flatten().flatten();
-    let linked = links.filter_map(|link| Some(fs::read_link(link.path()).ok()?.parent()?.to_owned()));
-    let pods = node.join(POD_LOGS_DIR);
-    linked.chain(subdirectories(&pods).flat_map(|pod| subdirectories(&pod))).collect()
+    links.filter_map(|link| Some(fs::read_link(link.path()).ok()?.parent()?.to_owned())).collect()
 }
 
 /// The UID of the pod with these logs, if it is in the namespace.
@@ -89,7 +76,7 @@ fn pod_uid_if_in_namespace<'a>(namespace: &str, logs: &'a Path) -> Option<&'a st
 }
 
 /// Finds a pod's cgroup by name, because /proc/self/cgroup lacks the path if the container has a cgroup namespace.
-fn find_pod_cgroup(cgroups: &Path, uid: &str) -> Result<PathBuf> {
+fn find_pod_cgroup(cgroups: &Path, uid: &str) -> Option<PathBuf> {
     let cgroupfs_name = format!("pod{uid}");
     let systemd_suffix = format!("-pod{}.slice", uid.replace('-', "_"));
     let is_v2 = cgroups.join("cgroup.controllers").exists();
@@ -98,11 +85,11 @@ fn find_pod_cgroup(cgroups: &Path, uid: &str) -> Result<PathBuf> {
         level = level.iter().flat_map(|parent| subdirectories(parent)).collect();
         for cgroup in &level {
             if cgroup.ends_with(&cgroupfs_name) || cgroup.to_string_lossy().ends_with(&systemd_suffix) {
-                return Ok(cgroup.clone());
+                return Some(cgroup.clone());
             }
         }
     }
-    Err(Status::not_found(format!("found no cgroup of the pod {uid} in {}", cgroups.display())))
+    None
 }
 
 /// The subdirectories of a directory. Errors are ignored, since directories may vanish during the search.

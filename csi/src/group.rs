@@ -23,7 +23,7 @@ pub(crate) fn grant_group_access(id: &VolumeId, top: &OwnedFd, group: u32) -> Re
     if rustix::fs::fgetxattr(top, GROUP_DIRECTORIES_XATTR, &mut state).is_ok() && state == *b"all" {
         return Ok(());
     }
-    // A daemon up to 0.4.0 does not have the attribute, so the tree is walked at each start of a pod.
+    // If the attribute cannot be set, the tree is walked again at the next start of a pod.
     let note = |state: &[u8]| rustix::fs::fsetxattr(top, GROUP_DIRECTORIES_XATTR, state, XattrFlags::empty());
     let is_noted = note(b"new").is_ok();
     if let Err(e) = give_subdirectories_to_group(top, group) {

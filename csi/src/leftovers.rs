@@ -81,7 +81,7 @@ fn read_drive_list(list: &Path) -> Result<Vec<HelmChartDrive>> {
     Ok(String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect())
 }
 
-/// Returns once neither the `given` drives nor the listed ones have a store. A driver of version 0.5.0 writes no list.
+/// Returns once neither the `given` drives nor the listed ones have a store. A node that never ran the driver has no list.
 pub(crate) fn wait_until_drives_have_no_store(
     kubelet_directory: &Path,
     given: &[HelmChartDrive],

@@ -85,20 +85,18 @@ spec:
             - --preset=engines
             - --take-over
             # If the new daemon dies within this time, the old pod serves the mount again.
-            - --options=x-fencefs.probation=15s
-            # An image that lacks an option ignores it in the form x-fencefs.NAME.
-            - --options=x-fencefs.max-wait=1s
+            - --options=probation=15s
+            - --options=max-wait=1s
             # For a disk that kubelet uses too: it evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space.
             # On a drive of its own, delete these three lines.
             - --size=80%
             - --min-free=20%
-            - --options=x-fencefs.min-free-inodes=10%
+            - --options=min-free-inodes=10%
             - --allow-other
             # For pods with hostUsers: false.
             - --allow-idmap
-            # Version 0.5.0 keeps the first address, since it fails with the second on a kernel without IPv6.
-            - --options=metrics-listen=0.0.0.0:9469,x-fencefs.metrics-listen=[::]:9469
-            # Other pods must not learn the volumes' names and figures.
+            - --options=metrics-listen=[::]:9469
+            # Other pods must not learn the volumes' names and figures. An image of 0.8.0 ignores an option in this form.
             - --options=x-fencefs.metrics-token-file=/etc/fencefs-metrics/token
             - /srv/fencefs/store
             - /srv/fencefs/mnt

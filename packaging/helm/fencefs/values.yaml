@@ -157,6 +157,5 @@ monitoring:
 # Set it with `helm upgrade` before `helm uninstall`, which by itself leaves the stores on the nodes.
 erase: false
 
-# Leave this as it is. Values that `--reuse-values` has kept from 0.6.0 lack it. The chart then replaces that
-# version's defaults, `rollout.drivers: 100` and `reservation.priorityClassName: fencefs`, with today's.
+# Leave this as it is. The chart refuses values that lack it, since they have the defaults of a chart before 0.7.0.
 defaultsVersion: 2

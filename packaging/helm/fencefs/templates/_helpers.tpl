@@ -1,6 +1,6 @@
 {{/*
-`helm upgrade --reuse-values` takes the defaults from the older chart, and keeps nulls. So each value that
-0.5.0 lacks has its default in the templates too, and any optional value may be null.
+`helm upgrade --reuse-values` takes the defaults from the older chart, and keeps nulls. So an optional value
+may be missing or null, and has its default in the templates too.
 */}}
 
 {{/* Not empty if Helm can query the cluster. Otherwise a lookup finds not even a built-in class. */}}
@@ -8,18 +8,12 @@
 {{ if lookup "scheduling.k8s.io/v1" "PriorityClass" "" "system-node-critical" }}yes{{ end }}
 {{- end }}
 
-{{/* A value whose default has changed, from a list of the root context, the value, 0.6.0's default and today's. */}}
-{{- define "fencefs.renewed" -}}
-{{- $isOldDefault := and (not (index . 0).Values.defaultsVersion) (eq (toString (index . 1)) (index . 2)) -}}
-{{ ternary "" (index . 1) $isOldDefault | default (index . 3) }}
-{{- end }}
-
 {{- define "fencefs.driversAtOnce" -}}
-{{ include "fencefs.renewed" (list . (.Values.rollout).drivers "100" "10%") }}
+{{ (.Values.rollout).drivers | default "10%" }}
 {{- end }}
 
 {{- define "fencefs.reservationClass" -}}
-{{ include "fencefs.renewed" (list . (.Values.reservation).priorityClassName "fencefs" "fencefs-reservation") }}
+{{ (.Values.reservation).priorityClassName | default "fencefs-reservation" }}
 {{- end }}
 
 {{- define "fencefs.minReady" -}}
@@ -51,22 +45,10 @@ imagePullPolicy: {{ . }}
 {{- end }}
 {{- end }}
 
-{{/*
-Runs a command of fencefs-csi that 0.5.0 lacks, from a list of the root context, the image and the command.
-A digest, or a tag of the user's own, may name an image of 0.5.0. The command then goes into a variable that 0.5.0
-ignores. That version idles as a driver that nobody calls, unless the list goes on with other arguments for it.
-*/}}
+{{/* Runs a command of fencefs-csi, from a list of the root context, the image and the command's words. */}}
 {{- define "fencefs.run" -}}
-{{- $root := index . 0 -}}
-{{- $version := index . 1 | trimAll `"` | regexFind `:(0|[1-9]\d?)(\.(0|[1-9]\d?)){2}$` | trimPrefix ":" -}}
-{{ include "fencefs.imageFields" (list $root (index . 1)) }}
-{{- if and $version (semverCompare (print ">=0.6.0, <=" $root.Chart.AppVersion) $version) }}
-args: {{ index . 2 | splitList " " | toJson }}
-{{- else }}
-args: {{ slice . 3 | default (list "--endpoint=unix:///dev/shm/unused.sock" "--mount=/unused") | toJson }}
-env:
-  - {name: FENCEFS_CSI_COMMAND, value: {{ index . 2 | quote }} }
-{{- end }}
+{{ include "fencefs.imageFields" . }}
+args: {{ slice . 2 | toJson }}
 {{- end }}
 
 {{- define "fencefs.daemonImage" -}}
@@ -261,12 +243,12 @@ A CPU limit that equals the request would make the pod Guaranteed, and its weigh
     privileged: true
 {{- end }}
 
-{{/* An init container that waits until its node has no store. An image of 0.5.0 only prints its version. */}}
+{{/* An init container that waits until its node has no store. */}}
 {{- define "fencefs.awaitErased" -}}
 {{- $kubelet := clean .Values.kubeletDir -}}
-{{- $command := printf "await-erased %s %s kubelet:%s/fencefs" $kubelet (include "fencefs.drive" .) $kubelet -}}
+{{- $usual := printf "kubelet:%s/fencefs" $kubelet -}}
 - name: check
-  {{- include "fencefs.run" (list . (include "fencefs.driverImage" .) $command "--version") | nindent 2 }}
+  {{- include "fencefs.run" (list . (include "fencefs.driverImage" .) "await-erased" $kubelet (include "fencefs.drive" .) $usual) | nindent 2 }}
   resources: {{ include "fencefs.resources" (.Values.helpers).resources }}
   terminationMessagePolicy: FallbackToLogsOnError
   securityContext:

@@ -1,4 +1,7 @@
 {{- /* Refuses values that the schema cannot judge, before anything is changed. */ -}}
+{{- if not .Values.defaultsVersion }}
+{{- fail "defaultsVersion is missing, so these values have the defaults of a chart before 0.7.0: upgrade once with --reset-then-reuse-values in place of --reuse-values" }}
+{{- end }}
 {{- if not (include "fencefs.nodeSelector" . | fromJson) }}
 {{- fail "nodeSelector is empty, so every node would get a store, also those of the control plane: name a label, or kubernetes.io/os: linux for all nodes" }}
 {{- end }}

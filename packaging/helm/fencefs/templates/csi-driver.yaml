@@ -1,9 +1,6 @@
 {{- $kubelet := clean .Values.kubeletDir }}
 {{- $hasOwnDrive := include "fencefs.hasOwnDrive" . }}
 {{- $cpuWeight := include "fencefs.cpuWeight" . }}
-{{- /* A driver of 0.7 reads the names of the logs' directories instead of the links. */}}
-{{- $tag := .Values.image.tag | default .Chart.AppVersion | toString }}
-{{- $logs := ternary "pods" "containers" (and (hasPrefix "0.7." $tag) (ne $tag .Chart.AppVersion)) }}
 {{- if not .Values.erase }}
 # The CSI driver is a pod of its own, so that replacing it interrupts no volume.
 apiVersion: storage.k8s.io/v1
@@ -171,7 +168,7 @@ spec:
             - {name: pods, mountPath: {{ $kubelet }}/pods, mountPropagation: Bidirectional}
             {{- if $cpuWeight }}
             - {name: cgroups, mountPath: /node/sys/fs/cgroup}
-            - {name: log-links, mountPath: /node/var/log/{{ $logs }}, readOnly: true}
+            - {name: log-links, mountPath: /node/var/log/containers, readOnly: true}
             {{- end }}
         - name: registrar
           {{- include "fencefs.imageFields" (list . (include "fencefs.image" (list .Values.sidecars.registry "csi-node-driver-registrar" .Values.sidecars.registrarTag .Values.sidecars.registrarDigest))) | nindent 10 }}
@@ -218,7 +215,7 @@ spec:
         {{- if $cpuWeight }}
         - {name: cgroups, hostPath: {path: /sys/fs/cgroup}}
         # Its links tell which pods are the daemon's. The logs to which they lead are not mounted.
-        - {name: log-links, hostPath: {path: /var/log/{{ $logs }}, type: DirectoryOrCreate}}
+        - {name: log-links, hostPath: {path: /var/log/containers, type: DirectoryOrCreate}}
         {{- end }}
         {{- if $hasOwnDrive }}
         - {name: proc, hostPath: {path: /proc, type: Directory}}

@@ -70,11 +70,10 @@ spec:
             - --preset=engines
             - --take-over
             # If the new daemon dies within this time, the old pod serves the mount again.
-            - --options=x-fencefs.probation=15s
+            - --options=probation=15s
             {{- $maxWait := .Values.daemon.maxWait | default "1s" }}
             {{- if ne $maxWait "none" }}
-            # An image that lacks an option ignores it in the form x-fencefs.NAME.
-            - --options=x-fencefs.max-wait={{ $maxWait }}
+            - --options=max-wait={{ $maxWait }}
             {{- else }}
             - --options=x-fencefs.no-max-wait
             {{- end }}
@@ -88,14 +87,13 @@ spec:
             {{- end }}
             {{- $inodes := $drive.minFreeInodes | default (ternary "10%" "0%" $mayBeKubelets) }}
             {{- if ne $inodes "0%" }}
-            - --options=x-fencefs.min-free-inodes={{ $inodes }}
+            - --options=min-free-inodes={{ $inodes }}
             {{- end }}
             - --allow-other
             # For pods with hostUsers: false.
             - --allow-idmap
-            # Version 0.5.0 keeps the first address, since it fails with the second on a kernel without IPv6.
-            - --options=metrics-listen=0.0.0.0:9469,x-fencefs.metrics-listen=[::]:9469
-            # Other pods must not learn the volumes' names and figures.
+            - --options=metrics-listen=[::]:9469
+            # Other pods must not learn the volumes' names and figures. An image of 0.8.0 ignores an option in this form.
             - --options=x-fencefs.metrics-token-file=/etc/fencefs-metrics/token
             {{- with .Values.etcd.url }}
             - {{ print "--coordinator=" . | quote }}
