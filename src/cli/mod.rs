@@ -278,12 +278,11 @@ fn parse_mount(argv: Vec<OsString>) -> Result<(Box<mount::args::MountArgs>, Vec<
     }
 }
 
-/// Parses a command line of `mount` as a reload that keeps the other options in force. Returns what [`parse_mount`] does,
-/// and the words that were given.
-fn parse_reload(
-    mut argv: Vec<OsString>,
-    in_force: &OptionsInForce,
-) -> Result<(Box<mount::args::MountArgs>, Vec<OsString>, Vec<OsString>), EarlyExit> {
+/// What [`parse_mount`] returns, and the words that were given.
+type ParsedReload = (Box<mount::args::MountArgs>, Vec<OsString>, Vec<OsString>);
+
+/// Parses a command line of `mount` as a reload that keeps the other options in force.
+fn parse_reload(mut argv: Vec<OsString>, in_force: &OptionsInForce) -> Result<ParsedReload, EarlyExit> {
     argv.insert(2, "--reload".into());
     let parsed = parse_over(argv, Some(in_force)).map_err(EarlyExit::Usage)?;
     let Command::Mount(mut args) = parsed.command else { return Err(EarlyExit::Status(2)) };
