@@ -473,7 +473,7 @@ mod tests {
     use crate::store::Owner;
 
     /// The connections and the journal that a daemon of commit 88e8885 leaves to the next one.
-    const OF_88E8885: &str = include_str!("../../../mount-tests/fixtures/taken-over-88e8885");
+    const OF_LAST_RELEASE: &str = include_str!("../../../mount-tests/fixtures/taken-over-f16ee166");
 
     /// After an upgrade, the new version takes over the old version's mount, so open files and working directories survive.
     #[test]
@@ -482,7 +482,7 @@ mod tests {
         let store = dir.path().join("store");
         let settings = StoreSettings::default();
         let removals = Removals::open(&store, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
-        let (connections, journal) = OF_88E8885.split_once("\n\n").unwrap();
+        let (connections, journal) = OF_LAST_RELEASE.split_once("\n\n").unwrap();
         let mut met = 0;
         for (name, handed) in connections.lines().map(|line| line.split_once(' ').unwrap()) {
             let settings = MountSettings {
