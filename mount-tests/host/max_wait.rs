@@ -205,6 +205,20 @@ fn an_unlink_holds_whose_lookup_the_last_daemon_has_answered() {
     );
 }
 
+/// The duplicate keeps the last close away, so the daemon dies between the writer's close and the publication.
+#[test]
+fn a_stand_in_serves_no_small_value_that_a_close_has_replaced() {
+    with_slow_store(
+        r#"start; becomes ready; echo old | tee $M/{key,other}; at_rest $R
+           python3 -c "import os, time
+file = os.open('$M/key', os.O_WRONLY | os.O_TRUNC); os.write(file, b'new'); os.dup(file); os.close(file)
+print(flush=True); time.sleep(100)" >&5 & writer=$!; read -rt 30 -u 5
+           hold recover.closed; kill -9 $(cat $S/lock); becomes opening
+           [ "$(cat $M/key)" != old ]; [ $(cat $M/other) = old ]
+           release; [ "$(cat $M/key)" != old ]; stop $writer; $F umount $R"#,
+    );
+}
+
 #[test]
 fn a_storm_finds_no_outdated_byte_through_a_hundred_changes() {
     let storm = concat!(env!("CARGO_MANIFEST_DIR"), "/mount-tests/host/stand_in_storm.py");

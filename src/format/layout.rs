@@ -43,6 +43,12 @@ pub const STAGING: &str = ".staging";
 pub const CLOSED_SUFFIX: &str = ".closed";
 /// Ends the name of a closed staged file that another descriptor still holds. A start after a crash deletes the old value.
 pub const HELD_SUFFIX: &str = ".held";
+
+/// Whether a staged file's name says that its writer has closed it.
+pub fn is_closed_or_held(name: &[u8]) -> bool {
+    [CLOSED_SUFFIX, HELD_SUFFIX].iter().any(|suffix| name.ends_with(suffix.as_bytes()))
+}
+
 /// Below [`DATA`]: the old epoch directories that a removal has yet to delete.
 pub const TRASH: &str = ".trash";
 /// Below [`DATA`]: records that failed validation.

@@ -472,7 +472,7 @@ mod tests {
     use crate::fuse::takeover::take::ConnectionInfo;
     use crate::store::Owner;
 
-    /// The connections and the journal that a daemon of commit 88e8885 leaves to the next one.
+    /// The connections and the journal that a daemon of 0.8.0 leaves to the next one.
     const OF_LAST_RELEASE: &str = include_str!("../../../mount-tests/fixtures/taken-over-f16ee166");
 
     /// After an upgrade, the new version takes over the old version's mount, so open files and working directories survive.

@@ -2,7 +2,7 @@
 
 use super::Recovery;
 use crate::error::Result;
-use crate::format::layout::{CLOSED_SUFFIX, HELD_SUFFIX};
+use crate::format::layout::{CLOSED_SUFFIX, is_closed_or_held};
 use crate::os::{self, RenameHow};
 use crate::store::disk::record_attribute::record_of;
 use crate::store::record_file::RecordPath;
@@ -12,11 +12,10 @@ impl Recovery {
     /// may be half a value, and the key becomes a miss unless it must be kept. The scan then finds the result.
     pub(super) fn finish_closed_value(&self, name: &[u8]) -> Result<()> {
         let is_closed = name.ends_with(CLOSED_SUFFIX.as_bytes());
-        if !self.base.run_state.was_last_stop_unclean()
-            || !is_closed && !name.ends_with(HELD_SUFFIX.as_bytes())
-        {
+        if !self.base.run_state.was_last_stop_unclean() || !is_closed_or_held(name) {
             return Ok(());
         }
+        stall!("recover.closed");
         let Some(file) = self.base.disk.staging().open_file(name, false)? else { return Ok(()) };
         let Some(record) = record_of(&file) else { return Ok(()) };
         let current = self.records.tenant_epoch(&record.tenant).ok();

@@ -374,10 +374,7 @@ impl FsckRun<'_> {
                 continue;
             }
             // The next start finishes a closed value. Deleting it would bring the key's old value back.
-            if [layout::CLOSED_SUFFIX, layout::HELD_SUFFIX]
-                .iter()
-                .any(|suffix| entry.name.ends_with(suffix.as_bytes()))
-            {
+            if layout::is_closed_or_held(&entry.name) {
                 continue;
             }
             let finding = FsckFinding::new(FsckIssue::Staging, path, "it was never published");

@@ -9,10 +9,11 @@ use super::StandInTransfer;
 use super::files::MAX_FILES_COPIED_FROM_STAND_IN;
 use crate::error::Result;
 use crate::format::layout;
-use crate::key::{Digest, Key, RecordKind, is_temporary_name};
+use crate::key::{Digest, Key, RecordKind, Tenant, is_temporary_name};
 use crate::os::{self, Dir};
 use crate::store::disk::checksum::read_sum;
 use crate::store::disk::horizon::is_whole_before_recovery;
+use crate::store::disk::record_attribute::record_of;
 use crate::store::disk::record_file::{RecordValidationResult, validate_record_file};
 use crate::store::disk::superseded::StoreBeingOpened;
 use crate::store::index::NodeId;
@@ -68,6 +69,23 @@ impl StandInTransfer {
         let is_intact =
             found == *key && !record.editing && record.checksum.is_none_or(|stored| stored == sum);
         let data = Dir::open_root(&opening.path.join(layout::DATA))?;
-        Ok((is_intact && is_whole_before_recovery(&data, file)?).then_some(record.kind))
+        // In this order, a closed value is either still staged or has taken the record's name away.
+        let is_current =
+            !has_closed_value(&data, &home.tenant, key)? && is_whole_before_recovery(&data, file)?;
+        Ok((is_intact && is_current).then_some(record.kind))
     }
+}
+
+/// Whether a writer had closed a newer value of the key when the last daemon died. The store's start will finish it.
+fn has_closed_value(data: &Dir, tenant: &Tenant, key: &Key) -> Result<bool> {
+    let staging = data.open_dir(layout::STAGING)?;
+    for entry in staging.entries()? {
+        if layout::is_closed_or_held(&entry.name)
+            && let Some(file) = staging.open_file(&entry.name, false)?
+            && record_of(&file).is_some_and(|record| record.tenant == *tenant && record.key == *key)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
