@@ -12,14 +12,14 @@ pub use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 pub use crate::ledger::{EtcdLedger, Ledger, RequestName};
 pub use crate::scope::{Mode, Scope};
 pub use crate::store::NodeId;
-pub use crate::store::evict::{Opener, Order, Policy, Slot, Use, VictimVerdict, new as new_policy};
+pub use crate::store::base::policy::{Opener, Order, Policy, Slot, Use, VictimVerdict, new as new_policy};
 
 use crate::config::StoreSettings;
 use crate::format::legacy::{self, StorageKey};
 use crate::store::{Owner, Store, StoreRoot};
 
 /// The size of a node of the index.
-pub const NODE_BYTES: usize = size_of::<crate::store::index::Node>();
+pub const NODE_BYTES: usize = size_of::<crate::store::base::index::Node>();
 /// The directory in which Mooncake keeps its files.
 pub const MOONCAKE_DIR: &str = legacy::FSDIR;
 

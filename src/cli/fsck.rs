@@ -66,7 +66,9 @@ use super::shared::{closing, mountpoint};
 use super::{EarlyExit, path, print};
 use crate::error::Result;
 use crate::format::layout;
-use crate::store::recovery::fsck::{FsckFinding, FsckIssue, FsckOptions, FsckSummary, Report, check};
+use crate::store::service::recovery::fsck::{
+    FsckFinding, FsckIssue, FsckOptions, FsckSummary, Report, check,
+};
 
 /// The exit status if errors were found, and all of them were repaired.
 const REPAIRED_EXIT_STATUS: u8 = 4;

@@ -32,13 +32,13 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::{Applied, Lasting, Ledger, Membership, Pending, Request, StorageProgress, Trouble};
 use crate::scope::{Generation, Mode, Scope};
+use crate::store::base::report::errors::BackgroundErrorLog;
+use crate::store::base::report::events::StoreEventChannels;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
 use crate::store::removal::deleted_tenants::MinimumEpochAuthority;
 use crate::store::removal::remove::ScopeState;
-use crate::store::report::errors::BackgroundErrorLog;
-use crate::store::report::events::StoreEventChannels;
-use crate::store::stand_in::StandInTransfer;
+use crate::store::service::stand_in::StandInTransfer;
 use crate::store::{EventsFileEntry, Store, StoreRoot};
 use crate::sync::spawn;
 

@@ -22,8 +22,8 @@ use crate::key::Tenant;
 use crate::os::access::{self, Credentials, Guard};
 use crate::scope::{Audience, Scope};
 use crate::store::Store;
-use crate::store::tenants::lives::unknown_tenant_error;
-use crate::store::tree::KeyTree;
+use crate::store::names::tenants::lives::unknown_tenant_error;
+use crate::store::values::tree::KeyTree;
 
 /// The user who sends a command, and the control file through which it comes.
 #[derive(Debug, Clone)]

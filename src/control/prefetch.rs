@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
-use crate::store::reading::ValueReader;
+use crate::store::values::reader::ValueReader;
 use crate::store::{NodeId, ROOT, Store};
 use crate::sync::Mutex;
 

@@ -1,7 +1,7 @@
 //! What each FUSE request and control command does in a stand-in, the small store that serves while the real one cannot.
 //!
 //! To a client, a stand-in behaves like a full cache, which may evict values and refuse puts. Any other change is either
-//! carried into the store whole (`store/stand_in/change_back.rs`), or waits, or fails.
+//! carried into the store whole (`store/service/stand_in/change_back.rs`), or waits, or fails.
 //!
 //! # The stand-in (docs/reference/operations.md)
 //!
@@ -45,7 +45,7 @@
 
 use crate::control::command::{Command, ControlLine};
 use crate::error::{Error, Kind};
-use crate::store::disk::Disk;
+use crate::store::base::disk::Disk;
 use crate::store::{StandInCause, Store};
 
 /// A FUSE request or a control command.

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use fuser::ReplyXattr;
 
 use crate::fuse::publisher::ValuePublisher;
-use crate::store::keeper::BackgroundKeeper;
-use crate::store::write_watch::WriteWatch;
+use crate::store::service::keeper::BackgroundKeeper;
+use crate::store::values::watch::WriteWatch;
 use crate::tables::census::{Census, LengthsByFieldPath};
 use crate::workers::Workers;
 

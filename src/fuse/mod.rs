@@ -19,7 +19,6 @@ mod identify;
 mod inodes;
 mod kernel_cache;
 mod loads;
-mod locked_dirs;
 mod lookup_counts;
 mod mount;
 mod namespace;
@@ -31,13 +30,13 @@ mod publisher;
 mod read_window;
 mod reply;
 mod resolver;
+mod retry;
 mod scheduler;
 mod shared;
 mod stand_in;
 mod takeover;
 #[cfg(test)]
 mod tests;
-mod tickets;
 mod virtual_files;
 mod writes;
 

@@ -34,8 +34,8 @@ use fuser::{BackingId, Config, Filesystem, InitFlags, KernelConfig, Request, Ses
 use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
 use crate::os::{device, mounts};
-use crate::store::disk::Disk;
-use crate::store::writing::ValueWriter;
+use crate::store::base::disk::Disk;
+use crate::store::values::writer::ValueWriter;
 
 /// Whether the kernel offers passthrough in its INIT.
 pub(super) fn is_offered(config: &KernelConfig) -> bool {

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::key::RecordKind;
 use crate::os::direct::AlignedBuffer;
 use crate::os::{Attr, Timespec};
-use crate::store::disk_check::DiskCheck;
+use crate::store::service::disk_check::DiskCheck;
 
 /// Receives the disk errors that [`errno`] sees. It is global because a process serves only one store.
 static DISK_CHECK: Mutex<Weak<DiskCheck>> = Mutex::new(Weak::new());

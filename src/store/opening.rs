@@ -8,19 +8,19 @@ use crate::format::layout;
 use crate::ledger::Pending;
 use crate::os::Timespec;
 use crate::store::base::Base;
+use crate::store::base::disk::Disk;
+use crate::store::base::disk::horizon::LastSyncTracker;
+use crate::store::base::index::Index;
+use crate::store::base::index::check::CheckedIndexLock;
+use crate::store::base::open_writes::OpenWriteTable;
+use crate::store::base::policy;
+use crate::store::base::root::run_state::StartupRecoveryState;
+use crate::store::base::root::store_root::StoreRoot;
 use crate::store::counters::Counters;
-use crate::store::disk::Disk;
-use crate::store::disk::horizon::LastSyncTracker;
-use crate::store::evict;
-use crate::store::index::Index;
-use crate::store::index::check::CheckedIndexLock;
 use crate::store::mooncake::attach::attach;
 use crate::store::mooncake::attached::AttachedMooncakeDir;
-use crate::store::open_writes::OpenWriteTable;
 use crate::store::records::top_mode::shown_attr_of_root_or_tenant_dir;
-use crate::store::recovery::checkpoint::{CleanStopMark, take_clean_stop_mark};
-use crate::store::root::run_state::StartupRecoveryState;
-use crate::store::root::store_root::StoreRoot;
+use crate::store::service::recovery::checkpoint::{CleanStopMark, take_clean_stop_mark};
 use crate::store::sizing::SharedHitRatioEstimator;
 
 /// What a start has found on the disk.
@@ -60,8 +60,8 @@ pub(in crate::store) fn mark_open_and_build_shared_parts(
     let quota =
         settings.quota.size_bytes.map_or(BytesOrDiskPercent::DEFAULT_QUOTA, BytesOrDiskPercent::Bytes);
     let root_attr = shown_attr_of_root_or_tenant_dir(disk.tenants_dir())?;
-    let policy = if settings.evicts { evict::new } else { evict::keeping_all };
-    let order = evict::Order::new(policy(settings.policy, settings.evict));
+    let new_policy = if settings.evicts { policy::new } else { policy::keeping_all };
+    let order = policy::Order::new(new_policy(settings.policy, settings.evict));
     disk.free_space_samples().record_sample(&space);
     disk.detect_quota_hidden_from_statfs();
     let run_state = StartupRecoveryState::open(disk.data_dir(), stop.is_some())?;

@@ -213,7 +213,8 @@ fn no_two_files_import_each_other() {
 #[test]
 fn the_folders_of_the_store_and_the_mount_import_downwards() {
     let sources = super::sources("src");
-    for top in ["store", "fuse"] {
+    for top in ["fuse", "store", "store/base", "store/space", "store/values", "store/names", "store/service"]
+    {
         let found = find_folder_import_cycle(&sources, top).join(" > ");
         assert_eq!(found, "", "src/{top}/: move what these folders share to a lower one");
     }

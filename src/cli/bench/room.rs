@@ -1,6 +1,6 @@
 //! How many values the benchmark may hold at once without causing an eviction.
 //!
-//! A store evicts above the high watermark of any limit (`store/quotas/limit.rs`), so the benchmark stays well below all of them.
+//! A store evicts above the high watermark of any limit (`store/space/quotas/limit.rs`), so the benchmark stays well below all of them.
 
 use super::target::MeasuredMount;
 use crate::config::{self, Quota};

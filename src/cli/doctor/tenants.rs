@@ -8,7 +8,7 @@ use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::shared::table::count_with_noun;
 use crate::cli::shared::tenant_changes;
 use crate::config::TenantsFile;
-use crate::store::tenants::declared::check_tenants_file_for_empty_store;
+use crate::store::names::tenants::declared::check_tenants_file_for_empty_store;
 
 /// The most tenants that get a warning because they differ from the tenants file.
 const MAX_TENANTS_NAMED: usize = 10;

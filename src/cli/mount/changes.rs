@@ -3,7 +3,7 @@
 use super::options::table::{self, OptionReloadRule};
 use crate::cli::shared::tenant_changes::differences;
 use crate::config::{TenantDeclaration, TenantsFile};
-use crate::store::tenants::declared::TenantSettings;
+use crate::store::names::tenants::declared::TenantSettings;
 
 /// One line for each option that differs and has an effect on a running mount.
 pub(super) fn describe_option_changes(old: &[String], new: &[String]) -> Vec<String> {

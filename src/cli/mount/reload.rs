@@ -17,7 +17,7 @@ use crate::config::{TenantEviction, TenantsFile};
 use crate::control::status::{Status, TenantEntry};
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::command_line;
-use crate::store::tenants::declared::TenantSettings;
+use crate::store::names::tenants::declared::TenantSettings;
 use crate::supervision::reload;
 use crate::supervision::running_daemon::RunningDaemon;
 

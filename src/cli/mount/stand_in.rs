@@ -13,7 +13,7 @@ use crate::config::{BytesOrDiskPercent, Coordinator, Durability, EtcdSettings, Q
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::ledger::{EtcdLedger, Ledger};
-use crate::store::stand_in::absent::AbsentNames;
+use crate::store::service::stand_in::absent::AbsentNames;
 use crate::store::{MissingDrive, MountSizeSettings, StandInCause, Store, StoreDirectoryOutline, StoreRoot};
 use crate::sync::spawn;
 

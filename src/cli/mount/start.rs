@@ -19,8 +19,8 @@ use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{MissingDirectoryCreator, Takeover};
 use crate::os::mountinfo::MountEntry;
-use crate::store::disk::ended::EndedRecords;
-use crate::store::stand_in::StandInTransfer;
+use crate::store::base::disk::ended::EndedRecords;
+use crate::store::service::stand_in::StandInTransfer;
 use crate::store::{NodeId, ROOT, StandInCause, Store, StoreDirectoryOutline, StoreRoot};
 use crate::supervision::place::MountPaths;
 use crate::supervision::serving::{

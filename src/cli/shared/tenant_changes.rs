@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::config::{TenantDeclaration, TenantsFile, format_size};
-use crate::store::tenants::declared::TenantSettings;
+use crate::store::names::tenants::declared::TenantSettings;
 
 /// The stored settings of each tenant of the file, in its order. A tenant that does not exist has `None`.
 pub(in crate::cli) fn stored_settings(file: &TenantsFile, store: &Path) -> Vec<Option<TenantSettings>> {

@@ -5,7 +5,7 @@ use crate::error::{Error, Kind, Result, invalid};
 use crate::fuse::caller::Caller;
 use crate::fuse::node_view::subject::RequestTargetFile;
 use crate::store::NodeId;
-use crate::store::disk::checksum::checksum_of_record;
+use crate::store::base::disk::checksum::checksum_of_record;
 
 pub(super) const CHECKSUM_XATTR: &str = "user.fencefs.checksum";
 const CHECKSUM_DIGITS: usize = 16;

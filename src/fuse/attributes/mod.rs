@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
 use crate::fuse::node_view::NodeView;
+use crate::fuse::retry::tickets::EstaleRetryTracker;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::shared::Shared;
-use crate::fuse::tickets::EstaleRetryTracker;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::Store;
 

@@ -11,7 +11,7 @@ use crate::fuse::scheduler::schedule::retry_on_lost_race;
 use crate::os;
 use crate::os::access::{READ, WRITE};
 use crate::store::NodeId;
-use crate::store::lifetimes::retention::RETENTION_END_XATTR;
+use crate::store::space::lifetimes::retention::RETENTION_END_XATTR;
 
 impl AttributeEditor {
     /// For how many more seconds a file is protected from eviction, if it has such a deadline.

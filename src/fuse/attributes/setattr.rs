@@ -38,7 +38,7 @@ use crate::fuse::reply::{Answer, AttrWithTtl};
 use crate::fuse::scheduler::schedule::SchedulingPlan;
 use crate::fuse::{NodeOrVirtualInode, ZERO_TTL};
 use crate::os::{self, SetTime, Timespec};
-use crate::store::attributes::change as attributes;
+use crate::store::values::attributes::change as attributes;
 use crate::store::{NodeId, SetAttr};
 
 /// How long a SETATTR waits for the kernel to forget an entry.

@@ -8,7 +8,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::node_view::subject::{MAX_XATTR_VALUE_BYTES, STORED_ACCESS_ACL_XATTR};
 use crate::os::{self, XattrMode};
-use crate::store::attributes::change as attributes;
+use crate::store::values::attributes::change as attributes;
 use crate::store::{NodeId, SetAttr};
 
 impl AttributeEditor {

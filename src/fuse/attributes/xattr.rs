@@ -46,10 +46,10 @@ use crate::fuse::scheduler::schedule::SchedulingPlan;
 use crate::key::Epoch;
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
-use crate::store::attributes::change::CLIENT_PIN_XATTR;
-use crate::store::lifetimes::ttl;
 use crate::store::records::tenant_limits::WRITES_XATTR;
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES_XATTR;
+use crate::store::space::lifetimes::ttl;
+use crate::store::values::attributes::change::CLIENT_PIN_XATTR;
 use crate::store::{NodeId, ROOT, SetAttr};
 
 const TTL_XATTR: &str = "user.fencefs.ttl";

@@ -34,8 +34,8 @@ use crate::os;
 use crate::os::device::Number;
 use crate::store::NodeId;
 use crate::store::Store;
-use crate::store::open_writes::StagedState;
-use crate::store::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
+use crate::store::base::open_writes::StagedState;
+use crate::store::values::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
 use crate::sync::Mutex;
 use crate::workers::pool::Pool;
 

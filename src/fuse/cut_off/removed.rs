@@ -15,7 +15,7 @@ use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::open_files::table::Handle;
 use crate::key::Tenant;
 use crate::os;
-use crate::store::survivors::descriptors::FuseConnectionAndInode;
+use crate::store::values::survivors::descriptors::FuseConnectionAndInode;
 
 /// How long one attempt at a removal waits for one file. A failed attempt is repeated.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);

@@ -44,7 +44,7 @@ use crate::fuse::writes::rules;
 use crate::fuse::writes::state::WriteEvent;
 use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self};
-use crate::store::space::growth::Allocation;
+use crate::store::space::allocator::growth::Allocation;
 
 const WHOLE_FILE_RANGE: Range<u64> = 0..u64::MAX;
 

@@ -25,8 +25,8 @@ use crate::fuse::inodes::unfinished::UnfinishedPuts;
 use crate::percent::{decode, encode};
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::stand_in::StandInTransfer;
-use crate::store::tree::KeyTree;
+use crate::store::service::stand_in::StandInTransfer;
+use crate::store::values::tree::KeyTree;
 use crate::store::{NodeId, ROOT};
 use crate::tables::SplitMap;
 

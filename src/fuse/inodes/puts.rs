@@ -19,7 +19,7 @@ use crate::fuse::inodes::unfinished::{
 };
 use crate::fuse::writes::EntryName;
 use crate::store::NodeId;
-use crate::store::tree::KeyTree;
+use crate::store::values::tree::KeyTree;
 
 /// The puts whose temporary file awaits its rename, and each directory being renamed with its puts' listed path.
 #[derive(Debug, Default)]

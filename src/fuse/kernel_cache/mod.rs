@@ -80,7 +80,7 @@ use crate::os::kernel::{self, FuseKernelFeature};
 use crate::os::{file_locks, notify};
 use crate::store::NodeId;
 use crate::store::Store;
-use crate::store::epoch::home::TenantEpoch;
+use crate::store::base::epoch::home::TenantEpoch;
 use crate::sync::Mutex;
 use crate::tables::SplitMap;
 use crate::workers::pool::Job;

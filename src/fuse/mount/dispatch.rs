@@ -40,7 +40,7 @@
 //!   an on-access scanner looks like any other OPEN. In both cases the daemon reads /proc on a worker thread,
 //!   and only for a request that would otherwise fail.
 //!
-//! `open_files/retried_lookups.rs` and `writes/ticket.rs` say how a request is retried after ESTALE.
+//! `retry/table.rs` and `writes/ticket.rs` say how a request is retried after ESTALE.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -70,7 +70,6 @@ use crate::fuse::attributes::xattr::classify_xattr_name;
 use crate::fuse::caller::Caller;
 use crate::fuse::cut_off::CAPABILITY_XATTR;
 use crate::fuse::loads::RecordLender;
-use crate::fuse::locked_dirs::DirectoryLockingRequest;
 use crate::fuse::namespace::DirectoryEditor;
 use crate::fuse::namespace::dirs::EntryKindToCreate;
 use crate::fuse::open_files::mapped_pages::WriteDataOrigin;
@@ -79,13 +78,14 @@ use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::{Answer, AttrWithTtl, errno};
 use crate::fuse::resolver::NameResolver;
 use crate::fuse::resolver::readdir_reply::ReaddirReply;
+use crate::fuse::retry::locked_dirs::DirectoryLockingRequest;
 use crate::fuse::scheduler::schedule::{SchedulingPlan, reply_with_result};
 use crate::fuse::stand_in::RequestTarget;
 use crate::fuse::takeover::gate::HeldRequestKind;
 use crate::fuse::writes::OpenFileFlags;
 use crate::fuse::writes::ticket::{RetriedCallKind, RetryRouteToInode};
 use crate::key::RecordKind::{Directory, File, Symlink};
-use crate::store::space::growth::Allocation;
+use crate::store::space::allocator::growth::Allocation;
 use crate::store::{NOWHERE, NameCreationKind, SetAttr};
 use crate::workers::pool::PoolJobKind;
 

@@ -33,7 +33,7 @@ use crate::os::mounts::{
     attach_or_replace_mount, connection_at, connection_number_of, create_detached_mount, detach_as_any_user,
 };
 use crate::os::{self, device, idmap, notify};
-use crate::store::tenants::lives::NEW_TENANT_MODE;
+use crate::store::names::tenants::lives::NEW_TENANT_MODE;
 use crate::store::{ROOT, Store};
 use crate::sync::{Condvar, Mutex};
 use fs::Fs;

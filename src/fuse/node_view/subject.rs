@@ -1,7 +1,7 @@
 //! Which file a caller means by an inode, and the other files that count as the same one.
 //!
 //! A key and the values staged under its name act as one file, as on ext4. Publishing merges the key's attributes into its
-//! value (`store/writing/inherit.rs`). Until then, and if the key is evicted first, each file needs its own copy of a
+//! value (`store/values/writer/inherit.rs`). Until then, and if the key is evicted first, each file needs its own copy of a
 //! change.
 
 use std::fs::File;

@@ -9,6 +9,5 @@ pub(super) mod parts;
 pub(super) mod pending_write;
 pub(super) mod progress;
 pub(super) mod request;
-pub(super) mod retried_lookups;
 pub(super) mod table;
 pub(super) mod value_file;

@@ -18,8 +18,8 @@ use crate::fuse::writes::table::WriteTable;
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::os::process::{self, ExitWatch, Process};
 use crate::os::{self, Attr, Timespec, calling_thread};
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::open_writes::StagedState;
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::open_writes::StagedState;
 use crate::store::{NodeId, Staged, StreamingChecksum};
 use crate::sync::Mutex;
 

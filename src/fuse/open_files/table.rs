@@ -29,13 +29,13 @@ use crate::key::Tenant;
 use crate::os::descriptor_shares::{FileOpenerIdentity, OpenFileCounts};
 use crate::os::{self, process};
 use crate::store::NodeId;
-use crate::store::disk::checksum::ChecksumBeforeEdit;
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::open_nodes::OpenGuard;
-use crate::store::open_writes::StagedState;
+use crate::store::base::disk::checksum::ChecksumBeforeEdit;
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::index::open_nodes::OpenGuard;
+use crate::store::base::open_writes::StagedState;
 use crate::store::records::Records;
-use crate::store::survivors::InheritedOpenFileTracker;
-use crate::store::survivors::descriptors::OpenFile;
+use crate::store::values::survivors::InheritedOpenFileTracker;
+use crate::store::values::survivors::descriptors::OpenFile;
 use crate::sync::Mutex;
 
 /// The state that all handles of one inode share.

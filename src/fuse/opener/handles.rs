@@ -41,8 +41,8 @@ use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
 use crate::fuse::writes::{EntryName, OpenFileFlags, rules};
 use crate::key::is_temporary_name;
 use crate::os::backing::BackingFileRegistrar;
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::space::growth::StagedGrowth;
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::space::allocator::growth::StagedGrowth;
 use crate::store::{NodeId, Staged};
 
 /// The room that a write-only file must be able to get for its writes to use passthrough. A shell's builtin writes far less.

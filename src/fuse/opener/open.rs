@@ -44,7 +44,7 @@ use crate::fuse::writes::state::{WriteState, WrittenInode};
 use crate::fuse::writes::ticket::RetryRouteToInode;
 use crate::os;
 use crate::store::NodeId;
-use crate::store::reading::get::ReadFrom;
+use crate::store::values::reader::get::ReadFrom;
 use crate::workers::pool::PoolJobKind;
 
 /// What an existing descriptor of an inode writes, which a reopen through `/dev/fd/N` must write too.

@@ -13,7 +13,7 @@ use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{WriteAction, WriteEvent, WriteState};
 use crate::os::{self, SetTime};
 use crate::store::SetAttr;
-use crate::store::attributes::change::have_same_attributes;
+use crate::store::values::attributes::change::have_same_attributes;
 
 impl ValuePublisher {
     /// Does the work of a RELEASE that ends a write or an edit in place. Errors are logged, since no program can get them.

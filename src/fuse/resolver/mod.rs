@@ -12,10 +12,10 @@ use crate::fuse::cut_off::DescriptorRevoker;
 use crate::fuse::loads::RecordLender;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
+use crate::fuse::retry::tickets::EstaleRetryTracker;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::shared::Shared;
-use crate::fuse::tickets::EstaleRetryTracker;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::Store;
 

@@ -26,7 +26,7 @@ use crate::fuse::inodes::incarnation::earlier_daemon_error;
 use crate::fuse::reply::{AttrWithTtl, fuse_file_type_of, negative_entry_attr};
 use crate::fuse::writes::rules::StagedFileVisibility;
 use crate::fuse::{NodeOrVirtualInode, ZERO_TTL};
-use crate::store::index::FIRST_COOKIE;
+use crate::store::base::index::FIRST_COOKIE;
 use crate::store::{ListEntry, NodeId};
 use crate::workers::pool::PoolJobKind;
 

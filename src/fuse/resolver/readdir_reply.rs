@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::fuse::kernel_cache::listings::{FUSE_DIRENT_HEADER_BYTES, LAST_ENTRY_COOKIE_BIT};
 use crate::fuse::reply::errno;
-use crate::store::index::FIRST_COOKIE;
+use crate::store::base::index::FIRST_COOKIE;
 
 /// The size of the `fuse_entry_out` that precedes each entry of a READDIRPLUS reply.
 const FUSE_ENTRY_OUT_BYTES: usize = 128;

@@ -11,11 +11,11 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::NodeOrVirtualInode;
 use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
-use crate::fuse::locked_dirs::{
+use crate::fuse::reply::errno;
+use crate::fuse::retry::locked_dirs::{
     DirLockingRequestEstaleRetry, DirectoryLockingRequest, EXPECTED_RETRY_LIFETIME, EstaleRetryStage,
     RequestWaitCause,
 };
-use crate::fuse::reply::errno;
 use crate::fuse::takeover::gate::HeldRequestKind;
 use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::store::{NOWHERE, ROOT, WorkBeforeMkdirOrRename};

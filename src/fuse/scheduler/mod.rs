@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use crate::fuse::node_view::NodeView;
 use crate::fuse::publisher::ValuePublisher;
+use crate::fuse::retry::tickets::EstaleRetryTracker;
 use crate::fuse::shared::Shared;
-use crate::fuse::tickets::EstaleRetryTracker;
 use crate::store::Store;
 
 /// Runs a request after the closes, writes and removals that it must wait for.

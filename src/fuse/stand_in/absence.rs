@@ -7,7 +7,7 @@ use crate::fuse::NodeOrVirtualInode;
 use crate::fuse::access::entry::ParentInodeAndName;
 use crate::key::Key;
 use crate::percent;
-use crate::store::stand_in::absent::Absence;
+use crate::store::service::stand_in::absent::Absence;
 use crate::store::{NodeId, ROOT};
 
 /// What an answer tells a program.

@@ -16,7 +16,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::reply::errno;
 use crate::key::{RecordKind, Tenant};
 use crate::os::calling_thread::{self, PathWalk, PathWalkPurpose};
-use crate::store::stand_in::absent::Absence;
+use crate::store::service::stand_in::absent::Absence;
 use crate::store::{NodeId, ROOT, UserAndGroups};
 
 impl StandInRequestFilter {

@@ -2,7 +2,7 @@
 //!
 //! The kernel locks a directory for a CREATE, and an open file may need that lock before it is closed: for a rename, or for
 //! an invalidation that its close waits for. So a CREATE is sent into the kernel's retry where that is possible, and the
-//! first request of that retry waits here instead (`fuse/locked_dirs.rs`).
+//! first request of that retry waits here instead (`fuse/retry/locked_dirs.rs`).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -23,15 +23,15 @@ use crate::key::TenantNumber;
 use crate::key::{Key, RecordKind, Tenant};
 use crate::os::{self, Attr, SetTime, Timespec};
 use crate::store::Store;
-use crate::store::disk::owner::Owner;
-use crate::store::index::expiry::time_between;
-use crate::store::index::load_row::add_directory_without_record;
-use crate::store::index::tenant_entry::Usage;
-use crate::store::index::{Index, NodeId};
+use crate::store::base::disk::owner::Owner;
+use crate::store::base::index::expiry::time_between;
+use crate::store::base::index::load_row::add_directory_without_record;
+use crate::store::base::index::tenant_entry::Usage;
+use crate::store::base::index::{Index, NodeId};
+use crate::store::base::threads::walkers::{ParallelWalkSettings, WalkThread};
 use crate::store::mooncake::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
 use crate::store::mooncake::tree::Tree;
-use crate::store::moving::copy::{copy_span, owner_of_copy};
-use crate::store::threads::walkers::{ParallelWalkSettings, WalkThread};
+use crate::store::values::mover::copy::{copy_span, owner_of_copy};
 use crate::sync::Mutex;
 
 /// The block size assumed when estimating the space that an import needs.

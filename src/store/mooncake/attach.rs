@@ -76,8 +76,8 @@ use crate::format::layout;
 use crate::format::legacy::Pack;
 use crate::ledger::Pending;
 use crate::os;
-use crate::store::root::root_file::{read_root_file, write_root_file};
-use crate::store::root::store_root::StoreRoot;
+use crate::store::base::root::root_file::{read_root_file, write_root_file};
+use crate::store::base::root::store_root::StoreRoot;
 
 /// The attached directory's part of the status.
 #[derive(Debug, Serialize)]

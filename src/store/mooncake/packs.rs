@@ -16,8 +16,8 @@ use super::entry::{Rejected, Why};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Malformed, Pack, Packed, Part, Place, StorageKey, bucket, pool};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType};
-use crate::store::disk::spare::SpareDiskBlocks;
-use crate::store::threads::walkers::{ParallelWalkSettings, WalkThread};
+use crate::store::base::disk::spare::SpareDiskBlocks;
+use crate::store::base::threads::walkers::{ParallelWalkSettings, WalkThread};
 use crate::sync::Mutex;
 
 /// The lock file beside the buckets. A running Mooncake (0.3.14 or later) holds an exclusive flock on it.

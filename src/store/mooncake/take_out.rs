@@ -20,7 +20,7 @@ use super::packs::{MooncakePackFiles, read_error};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Pack, Packed, Part, Span, bucket};
 use crate::os::{self, Attr, RangeLock, RenameHow, SetTime};
-use crate::store::disk::AppliedDiskChange;
+use crate::store::base::disk::AppliedDiskChange;
 
 /// The suffix of a bucket's new index while it is being written.
 const UNFINISHED_INDEX_SUFFIX: &str = ".new";

@@ -24,9 +24,9 @@ use crate::format::layout::Shards;
 use crate::format::legacy::{self, LegacyPath, Malformed, Pack, Packed, Part, STAGING, StorageKey};
 use crate::key::{Key, Tenant};
 use crate::os::{self, Dir, DirEntry, EntryType};
-use crate::store::disk::spare::SpareDiskBlocks;
+use crate::store::base::disk::spare::SpareDiskBlocks;
+use crate::store::base::threads::walkers::{ParallelWalkSettings, WalkThread};
 use crate::store::record_file::is_obstructed_path_error;
-use crate::store::threads::walkers::{ParallelWalkSettings, WalkThread};
 
 /// A Mooncake directory, opened to be read.
 #[derive(Debug)]

@@ -7,7 +7,7 @@
 use super::Records;
 use crate::error::Result;
 use crate::os::{self, Dir, XattrMode};
-use crate::store::index::{NodeId, ROOT};
+use crate::store::base::index::{NodeId, ROOT};
 
 /// The attribute of a tenant's directory with the denied bits, as two octal digits. Its name is short, so that it fits
 /// into the inode.

@@ -6,10 +6,10 @@ use super::Records;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::os::{self, Attr, RenameHow, Timespec};
-use crate::store::disk::record_file::RecordPath;
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::check::CheckedIndexLock;
-use crate::store::index::{Index, NodeId};
+use crate::store::base::disk::record_file::RecordPath;
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::index::check::CheckedIndexLock;
+use crate::store::base::index::{Index, NodeId};
 
 /// A guard that keeps a directory from being removed while a value is published into it.
 pub(in crate::store) struct RmdirBlockingGuard<'a> {

@@ -17,10 +17,10 @@ use super::lookup::LockedKey;
 use crate::at_once::require_waiting_allowed;
 use crate::error::Result;
 use crate::os::{self, Attr, FileHandle, Handles};
-use crate::store::disk::record_file::{RecordPath, RecordValidationResult, validate_record_file};
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::NodeId;
-use crate::store::index::node::FileChangeHash;
+use crate::store::base::disk::record_file::{RecordPath, RecordValidationResult, validate_record_file};
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::index::NodeId;
+use crate::store::base::index::node::FileChangeHash;
 
 impl Records {
     #[cfg(test)]

@@ -3,9 +3,9 @@
 
 use super::Records;
 use crate::key::{RecordKind, Tenant};
-use crate::store::index::loans::MaybeOpenDeletedRecord;
-use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
-use crate::store::threads::turn::TimeSlice;
+use crate::store::base::index::loans::MaybeOpenDeletedRecord;
+use crate::store::base::index::{Index, NOWHERE, NodeId, ROOT};
+use crate::store::base::threads::turn::TimeSlice;
 
 impl Records {
     /// Checks up to `most` of the most recently deleted records, and counts the bytes of those that are still open.

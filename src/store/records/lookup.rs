@@ -8,9 +8,9 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Key, MAX_KEY_BYTES, RecordKind, Tenant};
 use crate::os;
 use crate::scope::Scope;
-use crate::store::disk::record_file::RecordPath;
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
+use crate::store::base::disk::record_file::RecordPath;
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::index::{Index, NOWHERE, NodeId, ROOT};
 
 /// A linked node whose key is locked: neither its name nor its record moves until this is dropped.
 pub(in crate::store) struct LockedKey<'a> {

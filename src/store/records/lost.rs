@@ -3,8 +3,8 @@
 use super::Records;
 use crate::at_once::require_blocking_allowed;
 use crate::error::Result;
-use crate::store::disk::record_file::RecordLookup;
-use crate::store::index::{Index, NodeId};
+use crate::store::base::disk::record_file::RecordLookup;
+use crate::store::base::index::{Index, NodeId};
 
 /// Why a value is quarantined after a write error. Pinned values and those of tenants that never evict may be the only
 /// copy of their data, so they are not deleted.

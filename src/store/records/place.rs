@@ -7,12 +7,12 @@ use super::lookup::LockedKey;
 use crate::error::{Kind, Result};
 use crate::key::Digest;
 use crate::os::{Attr, Dir, RenameHow, Timespec};
-use crate::store::disk::AppliedDiskChange;
-use crate::store::disk::open_shards::ShardId;
-use crate::store::disk::record_file::{RecordLookup, RecordPath, judge};
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::NodeId;
-use crate::store::index::node::FileChangeHash;
+use crate::store::base::disk::AppliedDiskChange;
+use crate::store::base::disk::open_shards::ShardId;
+use crate::store::base::disk::record_file::{RecordLookup, RecordPath, judge};
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::index::NodeId;
+use crate::store::base::index::node::FileChangeHash;
 
 /// A file that is about to be renamed into a shard.
 pub(in crate::store) struct RenameSourceFile<'a> {

@@ -5,10 +5,10 @@ use super::lookup::LockedKey;
 use super::moves::{KeyChange, RecordMoveOutcome};
 use crate::error::Result;
 use crate::key::{Key, RecordKind};
-use crate::store::disk::record_file::{RecordLookup, RecordPath};
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::epoch::relocation::{ObsoleteRecordAtRenameTarget, UnmovedRecordLocation};
-use crate::store::index::NodeId;
+use crate::store::base::disk::record_file::{RecordLookup, RecordPath};
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::relocation::{ObsoleteRecordAtRenameTarget, UnmovedRecordLocation};
+use crate::store::base::index::NodeId;
 
 impl Records {
     /// Moves one record of a renamed directory to its next path. The caller holds the key's lock. A directory rename

@@ -13,14 +13,14 @@ use super::lookup::LockedKey;
 use crate::error::{Error, Result};
 use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::os::Timespec;
-use crate::store::disk::AppliedDiskChange;
-use crate::store::disk::ended::ATTACHED_INODE;
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::NodeId;
-use crate::store::index::check::CheckedIndexLock;
+use crate::store::base::disk::AppliedDiskChange;
+use crate::store::base::disk::ended::ATTACHED_INODE;
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::index::NodeId;
+use crate::store::base::index::check::CheckedIndexLock;
+use crate::store::base::report::errors::BackgroundErrorLog;
 use crate::store::mooncake::attached::AttachedMooncakeDir;
 use crate::store::mooncake::entry::{Layout, LegacyFile};
-use crate::store::report::errors::BackgroundErrorLog;
 
 /// A guard that keeps eviction away from a node while its record or legacy copy is being replaced.
 pub(in crate::store) struct EvictionExclusionGuard<'a> {

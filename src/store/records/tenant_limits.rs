@@ -7,8 +7,8 @@ use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::key::TenantNumber;
 use crate::os::{self, Dir, XattrMode};
-use crate::store::index::Index;
-use crate::store::index::tenant_entry::TenantEntry;
+use crate::store::base::index::Index;
+use crate::store::base::index::tenant_entry::TenantEntry;
 
 const EVICTION_MODE_XATTR: &str = "user.fencefs.evict";
 const QUOTA_XATTR: &str = "user.fencefs.quota";

@@ -5,7 +5,7 @@
 
 use crate::error::Result;
 use crate::os::{self, Dir, XattrMode};
-use crate::store::index::DirAttr;
+use crate::store::base::index::DirAttr;
 
 /// The attribute that lists, as one octal digit, the owner's permission bits that are set on the disk but shown as
 /// cleared in the mount.

@@ -10,7 +10,7 @@ use crate::key::{Digest, Tenant};
 use crate::ledger::UndeletedStoreFiles;
 use crate::os::{self, Dir, EntryType, RenameHow};
 use crate::scope::Scope;
-use crate::store::disk::record_attribute::record_of;
+use crate::store::base::disk::record_attribute::record_of;
 use crate::store::records::quarantine::OWNING_TENANT_XATTR;
 
 /// An entry of the quarantine directory.

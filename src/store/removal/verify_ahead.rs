@@ -4,8 +4,8 @@
 use super::Removing;
 use super::ownership::{EpochDir, Visitor};
 use crate::os::Dir;
-use crate::store::epoch::evidence::OwnershipChecksums;
-use crate::store::epoch::home::TenantEpoch;
+use crate::store::base::epoch::evidence::OwnershipChecksums;
+use crate::store::base::epoch::home::TenantEpoch;
 
 /// A visitor that only updates the checksums over a tenant's proven records, and changes nothing on disk.
 struct OwnershipChecksumUpdater<'a>(&'a OwnershipChecksums);

@@ -169,8 +169,11 @@ fn a_put_outlasts_an_earlier_one_that_fails() {
 
     let bench = of_size(100);
     let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
-    let needs =
-        crate::store::quotas::reservation::SpaceRequest { bytes: 60 * KIB, key: true, is_content: true };
+    let needs = crate::store::space::quotas::reservation::SpaceRequest {
+        bytes: 60 * KIB,
+        key: true,
+        is_content: true,
+    };
     let _never_published = bench.capacity.reserve(&tenant_epoch, needs, None).unwrap();
     let pauses = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&pauses);

@@ -9,7 +9,7 @@ use super::*;
 use crate::config::Durability;
 use crate::os::{RenameHow, SetTime};
 use crate::step::at_calls;
-use crate::store::attributes::change::SetAttr;
+use crate::store::values::attributes::change::SetAttr;
 
 /// The errnos to inject, each with whether all later calls fail too.
 const FAULTS: [(i32, bool); 4] =

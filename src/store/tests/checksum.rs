@@ -9,7 +9,7 @@ use super::*;
 use crate::config::Checksum;
 use crate::format::record::{self, Record};
 use crate::os;
-use crate::store::disk::checksum::{ChecksumComputedWithoutLock, read_sum};
+use crate::store::base::disk::checksum::{ChecksumComputedWithoutLock, read_sum};
 
 fn with_checksums() -> Bench {
     Bench::new(StoreSettings { checksum: Checksum::On, ..StoreSettings::default() })

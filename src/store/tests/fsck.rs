@@ -9,7 +9,9 @@ use crate::format::record::{self, Record};
 use crate::ledger::{Ledger, LocalLedger};
 use crate::os;
 use crate::scope::{Mode, Scope};
-use crate::store::recovery::fsck::{FsckFinding, FsckIssue, FsckOptions, FsckSummary, Report, check};
+use crate::store::service::recovery::fsck::{
+    FsckFinding, FsckIssue, FsckOptions, FsckSummary, Report, check,
+};
 use crate::sync::Mutex;
 
 #[derive(Default)]

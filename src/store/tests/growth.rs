@@ -9,7 +9,7 @@ use super::room::{KIB, VALUE, of_size};
 use super::*;
 use crate::config::Quota;
 use crate::os::{self, XattrMode};
-use crate::store::space::growth::Allocation;
+use crate::store::space::allocator::growth::Allocation;
 
 fn range(offset: u64, length: u64) -> Allocation {
     Allocation { mode: 0, offset, length }

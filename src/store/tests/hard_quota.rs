@@ -8,7 +8,7 @@ use crate::os::RenameHow;
 /// Makes tenant `default` never evict, with `spare_bytes` of quota left. Returns the quota.
 fn cap(store: &Store, spare_bytes: u64) -> u64 {
     let quota = store.quotas.usage(None).0 + spare_bytes;
-    let change = |limits: &mut crate::store::tenants::tenant_limits::TenantLimits| {
+    let change = |limits: &mut crate::store::names::tenants::tenant_limits::TenantLimits| {
         (limits.evict, limits.quota_bytes) = (TenantEviction::Never, Some(quota));
     };
     store.tenants.change_tenant_limits(&Tenant::default_tenant(), change).unwrap();

@@ -2,10 +2,10 @@
 
 use super::room::{KIB, VALUE, of_size};
 use super::*;
-use crate::store::index::open_nodes::BytesByTenant;
-use crate::store::metering::holdings::OpenFileSpaceShortage;
-use crate::store::metering::samples::FileGrowthFacts;
-use crate::store::metering::verdict::{
+use crate::store::base::index::open_nodes::BytesByTenant;
+use crate::store::space::meter::holdings::OpenFileSpaceShortage;
+use crate::store::space::meter::samples::FileGrowthFacts;
+use crate::store::space::meter::verdict::{
     FileGrowthVerdict, GrowthCheckOccasion, GrowthRefusalCause, decide_whether_file_may_grow,
 };
 

@@ -10,9 +10,9 @@ use crate::config::limits;
 use crate::format::renamed_directory::{DirectoryRename, Target};
 use crate::key::TenantNumber;
 use crate::os::Timespec;
-use crate::store::index::expiry::KeyExpiryData;
-use crate::store::index::victims::Search;
-use crate::store::index::{Directory, Index};
+use crate::store::base::index::expiry::KeyExpiryData;
+use crate::store::base::index::victims::Search;
+use crate::store::base::index::{Directory, Index};
 
 /// The number of keys in a test's index. It is above 57,344, where a hash table doubles.
 const KEYS: usize = 60_000;

@@ -15,10 +15,10 @@ use tempfile::TempDir;
 use super::{key, tenant};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{self, FSDIR, StorageKey};
+use crate::store::base::threads::walkers::ParallelWalkSettings;
 use crate::store::mooncake::entry::{Layout, LegacyFile, TreeEntry, Why};
 use crate::store::mooncake::tenant_map::{TenantMap, TenantRule};
 use crate::store::mooncake::tree::Tree;
-use crate::store::threads::walkers::ParallelWalkSettings;
 use crate::sync::Mutex;
 
 /// Unpacks the directories that a real Mooncake wrote.

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 
-use super::reading::get::ReadFrom;
 use super::records::open::OpenValue;
 use super::{NodeId, Owner, ROOT, Staged, Store, StoreRoot};
 use crate::config::StoreSettings;
@@ -18,8 +17,9 @@ use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::ledger::Pending;
 use crate::os;
 use crate::scope::Scope;
-use crate::store::eviction::victims::EvictionRequester;
-use crate::store::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::TimeSlice;
+use crate::store::space::evictor::victims::EvictionRequester;
+use crate::store::values::reader::get::ReadFrom;
 use crate::sync::{Mutex, MutexGuard};
 
 mod admission;

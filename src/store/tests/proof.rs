@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::removal::{fill, of_tenant};
 use super::*;
 use crate::os::{Dir, DirEntry, RenameHow};
-use crate::store::epoch::evidence::OwnershipChecksums;
+use crate::store::base::epoch::evidence::OwnershipChecksums;
 use crate::store::removal::ownership::{EpochDir, Visitor};
 
 /// The checksums over a tenant's known records stay complete through every kind of change and every kind of stop.

@@ -44,7 +44,7 @@ fn a_check_finds_what_differs_from_the_disk() {
 fn the_block_of_a_dropped_checksum_is_not_counted_during_an_edit() {
     let bench =
         Bench::new(StoreSettings { checksum: crate::config::Checksum::On, ..StoreSettings::default() });
-    let never_evicts = |limits: &mut crate::store::tenants::tenant_limits::TenantLimits| {
+    let never_evicts = |limits: &mut crate::store::names::tenants::tenant_limits::TenantLimits| {
         (limits.quota_bytes, limits.evict) = (Some(1 << 20), crate::config::TenantEviction::Never)
     };
     bench.tenants.change_tenant_limits(&Tenant::default_tenant(), never_evicts).unwrap();

@@ -686,7 +686,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let open = bench.records.child(dirs[2], b"value").unwrap();
     bench.tree.add_reference(open).unwrap();
     bench.errors.note_error_about(
-        crate::store::report::errors::ErrorSubject::Keys(tenant("gone")),
+        crate::store::base::report::errors::ErrorSubject::Keys(tenant("gone")),
         "cannot evict".into(),
     );
     // Run the removal twice, as the daemon does if its acknowledgement to the ledger fails.

@@ -12,7 +12,7 @@ use crate::error::assert_refused;
 use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
 use crate::os::RenameHow;
 use crate::step::at_calls;
-use crate::store::recovery::fsck::FsckIssue;
+use crate::store::service::recovery::fsck::FsckIssue;
 
 type Tree = BTreeMap<(String, Vec<u8>), Content>;
 

@@ -152,7 +152,10 @@ fn protected_keys_are_stepped_over_once() {
         index.order.len() - index.order.set_aside_len()
     };
     assert_eq!(in_order(&bench), COLD);
-    assert_eq!(bench.index.lock().victim_of(None, None, &[]), crate::store::index::victims::Search::Again);
+    assert_eq!(
+        bench.index.lock().victim_of(None, None, &[]),
+        crate::store::base::index::victims::Search::Again
+    );
     assert_eq!(in_order(&bench), COLD - limits::SET_ASIDE_AT_ONCE);
     for n in 0..8 {
         put(&bench, &[b'a' + n], &VALUE).unwrap();
@@ -203,7 +206,7 @@ fn a_leaving_victim_takes_its_shadow_from_the_reserve() {
     let key = index.key_of(victim.slot()).unwrap();
     index.add_outdated_legacy_files(number, key, VALUE_BYTES);
     assert!(!index.is_protected_by_reserve(other.slot()));
-    index.begin_eviction(victim, crate::store::index::waiting::PutQueuePosition::LAST);
+    index.begin_eviction(victim, crate::store::base::index::waiting::PutQueuePosition::LAST);
     assert!(index.is_protected_by_reserve(other.slot()));
     assert_eq!(index.usage_being_evicted(None).bytes, 2 * VALUE_BYTES);
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::config::{PolicyName, Quota};
 use crate::os::{SetTime, Timespec};
 use crate::store::SetAttr;
-use crate::store::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS;
+use crate::store::space::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS;
 
 const HOUR: u64 = 3600;
 

@@ -555,8 +555,11 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
 fn a_publication_waits_for_the_room_that_another_has_reserved() {
     let bench = of_size(100);
     let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
-    let needs =
-        crate::store::quotas::reservation::SpaceRequest { bytes: 64 * KIB, key: true, is_content: true };
+    let needs = crate::store::space::quotas::reservation::SpaceRequest {
+        bytes: 64 * KIB,
+        key: true,
+        is_content: true,
+    };
     let other = bench.capacity.reserve(&tenant_epoch, needs, None).unwrap().into_staged_value_reservation();
     let store = Arc::clone(&bench);
     let other = std::sync::Mutex::new(Some(other));

@@ -14,7 +14,7 @@ use crate::at_once::run_without_blocking;
 use crate::config::Quota;
 use crate::os::{self, RenameHow};
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::epoch::fence::Fence;
+use crate::store::base::epoch::fence::Fence;
 use crate::store::record_file::RecordLookup;
 use crate::store::records::open::OpenValue;
 use crate::sync::scheduled::{allow_thread_switch, explore_interleavings, find_failing_interleaving};

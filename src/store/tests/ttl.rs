@@ -10,7 +10,7 @@ use crate::config::limits;
 use crate::os::{self, RenameHow, SetTime, Timespec};
 use crate::store::SetAttr;
 use crate::store::counters::Reason;
-use crate::store::lifetimes::ttl;
+use crate::store::space::lifetimes::ttl;
 
 /// Creates a store whose background eviction and expiry are stopped.
 fn still() -> Bench {

@@ -6,7 +6,7 @@ use super::room::{KIB, VALUE, with_limits};
 use super::*;
 use crate::config::{EvictOptions, PolicyName, limits};
 use crate::store::Opener;
-use crate::store::evict::{
+use crate::store::base::policy::{
     self, Admission, Heat, Later, Order, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict,
 };
 
@@ -69,7 +69,7 @@ impl Policy for Counting {
 fn counting(kib: u64, name: PolicyName) -> (Bench, Arc<AtomicUsize>) {
     let bench = with_limits(kib, None, name);
     let asked = Arc::new(AtomicUsize::new(0));
-    let policy = evict::new(name, EvictOptions::default());
+    let policy = policy::new(name, EvictOptions::default());
     bench.index.lock().order = Order::new(Box::new(Counting { policy, asked: Arc::clone(&asked) }));
     (bench, asked)
 }

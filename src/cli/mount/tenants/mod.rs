@@ -15,7 +15,7 @@ use crate::cli::shared::mountpoint;
 use crate::config::TenantsFile;
 use crate::error::{Error, Kind, Result};
 use crate::store::Store;
-use crate::store::tenants::declared::{TenantSettings, check_tenants_file_for_empty_store};
+use crate::store::names::tenants::declared::{TenantSettings, check_tenants_file_for_empty_store};
 
 /// Reads the file, and checks what can be checked without opening the store.
 pub(super) fn read(args: &MountArgs) -> Result<Option<TenantsFile>> {

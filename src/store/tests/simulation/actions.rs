@@ -13,12 +13,12 @@ use crate::key::{Key, RecordKind};
 use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
-use crate::store::disk::superseded::StoreBeingOpened;
-use crate::store::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS;
-use crate::store::reading::get::ReadFrom;
-use crate::store::stand_in::absent::{Absence, AbsentNames};
+use crate::store::base::disk::superseded::StoreBeingOpened;
+use crate::store::base::threads::turn::TimeSlice;
+use crate::store::service::stand_in::absent::{Absence, AbsentNames};
+use crate::store::space::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS;
 use crate::store::tests::{owner, tenant};
-use crate::store::threads::turn::TimeSlice;
+use crate::store::values::reader::get::ReadFrom;
 use crate::store::{NodeId, SetAttr, Staged, Store};
 
 /// The mtime that `Op::Age` gives a value: so far in the past that any time to live has run out.

@@ -19,14 +19,14 @@ use crate::error::{Kind, Result};
 use crate::key::RecordKind;
 use crate::key::TenantNumber;
 use crate::os::RenameHow;
+use crate::store::base::index::tenant_entry::Usage;
 use crate::store::counters::Reason;
-use crate::store::index::tenant_entry::Usage;
-use crate::store::lifetimes::ttl::own_ttl;
-use crate::store::reading::get::ReadFrom;
 use crate::store::records::open::OpenValue;
-use crate::store::recovery::fsck::{self, FsckIssue};
+use crate::store::service::recovery::fsck::{self, FsckIssue};
+use crate::store::space::lifetimes::ttl::own_ttl;
 use crate::store::tests::fsck::{Heard, LOOK};
 use crate::store::tests::{names_in, tenant};
+use crate::store::values::reader::get::ReadFrom;
 use crate::store::{NodeId, Store};
 
 const BLOCK_BYTES: u64 = 4096;

@@ -9,9 +9,9 @@ use super::checks::require;
 use super::skips::is_excused;
 use crate::at_once::run_without_slow_work;
 use crate::store::Store;
-use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::grants::GRANT_BLOCK_BYTES;
-use crate::store::quotas::reservation::SpaceRequest;
+use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
+use crate::store::space::quotas::reservation::SpaceRequest;
 use crate::store::tests::tenant;
 
 /// Competing one-block puts, one of which is tried whenever a step's put evicts a key. They end when this is dropped.

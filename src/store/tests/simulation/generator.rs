@@ -9,7 +9,7 @@ use crate::config::TenantEviction;
 use crate::os::RenameHow;
 use crate::random::Random;
 use crate::scope::Mode;
-use crate::store::tenants::tenant_limits::TenantLimits;
+use crate::store::names::tenants::tenant_limits::TenantLimits;
 
 /// A file name, as a letter and the number of times that it is repeated.
 type Name = (&'static str, usize);

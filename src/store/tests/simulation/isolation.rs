@@ -9,7 +9,7 @@ use super::skips::is_excused;
 use super::steps::{Op, Path};
 use super::world::World;
 use crate::config::TenantEviction;
-use crate::store::index::grants::GRANT_BLOCK_BYTES;
+use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 
 /// The tenant that stays within its reserved bytes in a run that tests isolation, and so must never lose a value.
 pub(super) const GUARDED: &str = "a";

@@ -18,10 +18,10 @@ use super::world::{HIGH_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
 use crate::config::TenantEviction;
 use crate::config::limits::{DISK_PART, FULL_DISK_BYTES};
 use crate::error::Kind;
-use crate::store::disk::free_space::{free_bytes_kept_by_eviction, free_inodes_kept_by_eviction};
-use crate::store::index::directory_tally::DirectoryStorageCost;
-use crate::store::index::grants::GRANT_BLOCK_BYTES;
-use crate::store::index::victims::Search;
+use crate::store::base::disk::free_space::{free_bytes_kept_by_eviction, free_inodes_kept_by_eviction};
+use crate::store::base::index::directory_tally::DirectoryStorageCost;
+use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
+use crate::store::base::index::victims::Search;
 
 /// The number of keys that the store has room for, in runs that limit keys or inodes.
 pub(super) const MOST_KEYS: u64 = 24;

@@ -12,7 +12,7 @@ use super::steps::{AfterFailure, Path};
 use super::world::World;
 use crate::error::Result;
 use crate::os::{self, SetTime};
-use crate::store::disk::horizon::is_marked_synced;
+use crate::store::base::disk::horizon::is_marked_synced;
 use crate::store::record_file::RecordLookup;
 
 impl World<'_> {

@@ -9,7 +9,7 @@ use crate::error::Kind;
 use crate::format::record::MAX_XATTR_BYTES;
 use crate::key::MAX_KEY_BYTES;
 use crate::os::RenameHow;
-use crate::store::tenants::tenant_limits::TenantLimits;
+use crate::store::names::tenants::tenant_limits::TenantLimits;
 
 pub(super) const TENANTS: [&str; 3] = ["default", "a", "b"];
 /// A time to live that is longer than any run, so that a value expires only if a step backdates it.

@@ -14,9 +14,9 @@ use super::steps::{Data, Op, Path};
 use super::survivors::{BORROWER, Survivor};
 use super::world::{World, Writer};
 use crate::error::{Kind, Result};
-use crate::store::index::open_nodes::OpenGuard;
-use crate::store::reading::get::ReadFrom;
-use crate::store::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
+use crate::store::base::index::open_nodes::OpenGuard;
+use crate::store::values::reader::get::ReadFrom;
+use crate::store::values::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
 use crate::store::{Event, NodeId, Staged, Store};
 use crate::sync::Mutex;
 

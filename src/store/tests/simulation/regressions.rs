@@ -7,7 +7,7 @@ use super::world::{Setup, World};
 use crate::config::TenantEviction;
 use crate::os::RenameHow;
 use crate::scope::Mode;
-use crate::store::tenants::tenant_limits::TenantLimits;
+use crate::store::names::tenants::tenant_limits::TenantLimits;
 
 /// A seed determines the store's settings. These seeds serve only to select the settings that their names describe.
 const WITH_BUCKETS: u64 = 1_798_610_974_566;

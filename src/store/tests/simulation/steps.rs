@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::os::RenameHow;
 use crate::scope::Mode;
-use crate::store::tenants::tenant_limits::TenantLimits;
+use crate::store::names::tenants::tenant_limits::TenantLimits;
 
 /// A key of a tenant. The empty key is the tenant's own directory.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -15,8 +15,8 @@ use super::steps::{Data, Op};
 use super::world::World;
 use crate::os;
 use crate::store::Store;
-use crate::store::survivors::descriptors::{FuseConnectionAndInode, ReadableStagedFileXattr};
 use crate::store::tests::tenant;
+use crate::store::values::survivors::descriptors::{FuseConnectionAndInode, ReadableStagedFileXattr};
 
 /// The dummy holder of every descriptor that the store passed to a client, since no FUSE inode stands for those.
 pub(super) const BORROWER: FuseConnectionAndInode = FuseConnectionAndInode { connection: 0, inode: 0 };

@@ -17,7 +17,7 @@ use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings, Tena
 use crate::error::Kind;
 use crate::ledger::Pending;
 use crate::random::Random;
-use crate::store::tenants::tenant_limits::TenantLimits;
+use crate::store::names::tenants::tenant_limits::TenantLimits;
 use crate::store::tests::{attach, open_pending, packs, tenant};
 use crate::store::{Staged, Store};
 
@@ -123,7 +123,7 @@ impl<'a> World<'a> {
     pub(super) fn new(disk: &'a Disk, setup: Setup) -> World<'a> {
         crate::step::set_single_threaded(true);
         disk.wipe();
-        crate::store::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS
+        crate::store::space::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS
             .store(0, std::sync::atomic::Ordering::Relaxed);
         let Setup { durability, checksum, policy, has_buckets, has_large_directory, pressure, is_guarded } =
             setup;

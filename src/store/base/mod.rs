@@ -1,0 +1,43 @@
+//! The lowest parts of a store, such as the disk and the index. All components share them, and they call no component.
+
+pub(crate) mod counting;
+pub(crate) mod disk;
+pub(crate) mod epoch;
+pub(crate) mod index;
+pub(crate) mod open_writes;
+pub(crate) mod policy;
+pub(crate) mod report;
+pub(crate) mod root;
+pub(crate) mod threads;
+
+use std::sync::Arc;
+
+use crate::config::StoreSettings;
+use crate::store::base::disk::Disk;
+use crate::store::base::disk::horizon::LastSyncTracker;
+use crate::store::base::index::check::CheckedIndexLock;
+use crate::store::base::open_writes::OpenWriteTable;
+use crate::store::base::report::errors::BackgroundErrorLog;
+use crate::store::base::report::events::StoreEventChannels;
+use crate::store::base::report::sizing::SharedHitRatioEstimator;
+use crate::store::base::root::run_state::StartupRecoveryState;
+use crate::store::base::root::store_root::StoreRoot;
+use crate::store::counters::Counters;
+
+/// The parts that every component reaches through its field `base`.
+pub(crate) struct Base {
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) horizon: LastSyncTracker,
+    pub(crate) index: Arc<CheckedIndexLock>,
+    pub(crate) writes: Arc<OpenWriteTable>,
+    pub(crate) events: Arc<StoreEventChannels>,
+    pub(crate) errors: Arc<BackgroundErrorLog>,
+    pub(in crate::store) sizing: SharedHitRatioEstimator,
+    pub(crate) run_state: StartupRecoveryState,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) settings: StoreSettings,
+    /// The store's directory and its lock. Fields are dropped in order, so this one is last, to release the lock last.
+    pub(crate) root: Arc<StoreRoot>,
+}
+
+tables!(Base { disk, index, writes, errors, sizing } except { horizon, settings, root });

@@ -1,7 +1,0 @@
-//! A tenant's state under one epoch: its directories, the fence that blocks its mutations during a removal, the checksums
-//! over its proven records, and a directory rename that is under way.
-
-pub(super) mod evidence;
-pub mod fence;
-pub mod home;
-pub mod relocation;

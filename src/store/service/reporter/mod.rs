@@ -1,0 +1,58 @@
+//! `StatusReporter` gathers the store's status from other components, and compares the index with the disk. It has no
+//! state.
+
+mod check;
+pub(crate) mod served;
+pub mod status;
+
+use std::sync::Arc;
+
+use crate::store::base::Base;
+use crate::store::records::Records;
+use crate::store::removal::Removing;
+use crate::store::service::disk_check::DiskCheck;
+use crate::store::service::recovery::Recovery;
+use crate::store::space::meter::SpaceMeter;
+use crate::store::space::quotas::Quotas;
+use crate::store::values::hits::HitCounter;
+use crate::store::values::watch::WriteWatch;
+
+/// Gathers the store's status.
+pub(crate) struct StatusReporter {
+    recovery: Arc<Recovery>,
+    disk_check: Arc<DiskCheck>,
+    watch: Arc<WriteWatch>,
+    hits: Arc<HitCounter>,
+    removing: Arc<Removing>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    base: Arc<Base>,
+}
+
+impl StatusReporter {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
+    pub(in crate::store) fn new(
+        base: &Arc<Base>,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        meter: &Arc<SpaceMeter>,
+        removing: &Arc<Removing>,
+        hits: &Arc<HitCounter>,
+        watch: &Arc<WriteWatch>,
+        disk_check: &Arc<DiskCheck>,
+        recovery: &Arc<Recovery>,
+    ) -> Self {
+        StatusReporter {
+            recovery: Arc::clone(recovery),
+            disk_check: Arc::clone(disk_check),
+            watch: Arc::clone(watch),
+            hits: Arc::clone(hits),
+            removing: Arc::clone(removing),
+            meter: Arc::clone(meter),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            base: Arc::clone(base),
+        }
+    }
+}
