@@ -44,7 +44,7 @@ pub(crate) fn sizes(m: &Mount) -> Sizes {
     let length = rustix::fs::getxattr(&m.mnt, "user.fencefs.tables", &mut json[..]).unwrap();
     let mut sizes: Sizes = serde_json::from_slice(&json[..length]).unwrap();
     // A directory that exists has a row from a listing until its next change.
-    let listed = sizes.get_mut("fs.cache.listed").unwrap();
+    let listed = sizes.get_mut("fs.shared.cache.listed").unwrap();
     *listed = listed.saturating_sub(directories);
     // The shards of a tenant are bounded, and appear one by one.
     let files = m.shell("find $S -not -path \"$S/data/t/*/*/*\" -o -not -type d | wc -l").ok();

@@ -19,7 +19,7 @@ use crate::format::layout;
 use crate::os::mountinfo;
 
 const PIN_XATTR: &str = "user.fencefs.pin";
-const TIMED_PIN_XATTR: &str = "user.fencefs.retain";
+const RETAIN_XATTR: &str = "user.fencefs.retain";
 /// How often this helper process, during a long task, tells the command that started it that the daemon still answers.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -61,7 +61,7 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), EarlyExit> {
             HelperProcessTask::ListPins => list_pins(path).map(Value::from),
             HelperProcessTask::Pin => set(PIN_XATTR, b"1"),
             HelperProcessTask::Unpin => set(PIN_XATTR, b"0"),
-            HelperProcessTask::Retain => set(TIMED_PIN_XATTR, args.paths[0].as_os_str().as_encoded_bytes()),
+            HelperProcessTask::Retain => set(RETAIN_XATTR, args.paths[0].as_os_str().as_encoded_bytes()),
         };
         // Stop at the first timed pin that exceeds the quota, since a prompt's later files are useless without that one.
         let is_last = args.task == HelperProcessTask::Retain
@@ -181,7 +181,7 @@ fn list_pins(top: &Path) -> io::Result<bool> {
             } else if kind.is_file() {
                 let mut value = [0];
                 rustix::fs::getxattr(&path, PIN_XATTR, &mut value[..])?;
-                let is_retained = || rustix::fs::getxattr(&path, TIMED_PIN_XATTR, &mut [0; 16][..]).is_ok();
+                let is_retained = || rustix::fs::getxattr(&path, RETAIN_XATTR, &mut [0; 16][..]).is_ok();
                 report((value == *b"1" || is_retained()).then_some(&path))?;
             }
             Ok::<(), io::Error>(())

@@ -5,9 +5,9 @@
 //! 1. **Record.** The host that is asked writes the request durably to the ledger (`Removals::submit`).
 //! 2. **Accept.** Each host closes the *fence* of each tenant in the scope. That hides its keys, and stops its writes.
 //!    The asked host answers once its own fences are closed. The other hosts of a fleet accept when they see the request.
-//! 3. **Apply.** `Removing::remove` waits for the changes under way, moves the scope's files to the trash, deletes them,
+//! 3. **Apply.** `Remover::remove` waits for the changes under way, moves the scope's files to the trash, deletes them,
 //!    verifies the result and syncs. A *logical* removal, unlike a *physical* one, empties the trash later.
-//! 4. **Mark.** `Removing::remove` ends by writing the *marker*, the store's durable note that it has applied this generation.
+//! 4. **Mark.** `Remover::remove` ends by writing the *marker*, the store's durable note that it has applied this generation.
 //! 5. **Acknowledge.** The agent tells the ledger. The request is complete once all its target stores have done so.
 //! 6. **Open.** The agent opens the fences without waiting for other hosts. Each tenant continues in a new, empty epoch.
 //!
@@ -35,7 +35,7 @@ use crate::scope::{Generation, Mode, Scope};
 use crate::store::base::report::errors::BackgroundErrorLog;
 use crate::store::base::report::events::StoreEventChannels;
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::removal::deleted_tenants::MinimumEpochAuthority;
 use crate::store::removal::remove::ScopeState;
 use crate::store::service::stand_in::StandInTransfer;
@@ -50,8 +50,8 @@ pub(super) struct RemovalAgent {
     ledger: Arc<dyn Ledger>,
     /// The store's membership in its fleet, or `None` outside a fleet.
     membership: Option<Membership>,
-    stand_in_state: Arc<StandInTransfer>,
-    removing: Arc<Removing>,
+    stand_in: Arc<StandInTransfer>,
+    remover: Arc<Remover>,
     records: Arc<Records>,
     events: Arc<StoreEventChannels>,
     errors: Arc<BackgroundErrorLog>,
@@ -233,8 +233,8 @@ impl RemovalAgent {
         };
         work.prune_reopened_tenants_up_to(store.storage().epoch_baseline().generation);
         let agent = Arc::new(RemovalAgent {
-            stand_in_state: Arc::clone(&store.stand_in_state),
-            removing: Arc::clone(&store.removing),
+            stand_in: Arc::clone(&store.stand_in),
+            remover: Arc::clone(&store.remover),
             records: Arc::clone(&store.records),
             events: Arc::clone(&store.events),
             errors: Arc::clone(&store.errors),
@@ -259,7 +259,7 @@ impl RemovalAgent {
 
     /// Interrupts the running removals, and waits until their threads and the agent's main thread have ended.
     pub(super) fn stop(&self) {
-        self.removing.stop_removals();
+        self.remover.stop_removals();
         let mut work = self.work.lock();
         work.stop = true;
         self.changed.notify_all();
@@ -352,7 +352,7 @@ impl RemovalAgent {
     ) -> Option<ScopeState> {
         [&Scope::Global, scope]
             .into_iter()
-            .filter_map(|s| self.removing.scope_state(s))
+            .filter_map(|s| self.remover.scope_state(s))
             .find(|s| s.generation >= generation)
     }
 
@@ -368,7 +368,7 @@ impl RemovalAgent {
         scope: &Scope,
         generation: Generation,
     ) -> bool {
-        let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.removing.scope_state(s));
+        let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.remover.scope_state(s));
         let is_opened = work.opened.covers(scope, generation);
         // A scope that was reopened after this request may be closed again for a later request, which does not count.
         let is_closed = closed.into_iter().any(|s| s.generation <= generation || !is_opened);
@@ -378,7 +378,7 @@ impl RemovalAgent {
 
     /// Lets the tenants in `scope` take writes again, once this store has acknowledged their removal in the ledger.
     fn allow_writes_again_after_removal(&self, scope: &Scope, generation: Generation) -> Result<()> {
-        self.removing.open_scope(scope, generation)?;
+        self.remover.open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
         Ok(())
     }
@@ -485,12 +485,12 @@ impl RemovalAgent {
         if accepting.iter().any(|other| other.includes(scope) || scope.includes(other)) {
             return false;
         }
-        if !self.removing.has_accepted(removal) {
+        if !self.remover.has_accepted(removal) {
             accepting.insert(scope.clone());
             MutexGuard::unlocked(accepting, || {
-                self.removing.accept_removal(removal);
+                self.remover.accept_removal(removal);
                 // The store does not accept a removal that it has applied already, so the event feed does not repeat it.
-                if self.removing.has_accepted(removal) {
+                if self.remover.has_accepted(removal) {
                     self.events.publish_event(EventsFileEntry::Removed(scope.clone(), *generation));
                 }
             });
@@ -529,7 +529,7 @@ impl RemovalAgent {
             if let Err(e) = spawn("fencefs-removal", move || agent.run_removal_attempt(&removal)) {
                 work.running.remove(&scope);
                 drop(work);
-                self.removing.note_removal_failed(&scope, generation, &e);
+                self.remover.note_removal_failed(&scope, generation, &e);
                 return Err(e);
             }
         }
@@ -567,9 +567,9 @@ impl RemovalAgent {
 
     fn drop_deleted_tenant_rows(&self, dropping: DeletedTenantCleanupExtent) -> Result<()> {
         let Some(fleet) = self.membership.as_ref().map(Membership::ledger) else {
-            return self.removing.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::ThisStore);
+            return self.remover.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::ThisStore);
         };
-        let goes_on = || !self.removing.are_long_walks_told_to_stop();
+        let goes_on = || !self.remover.are_long_walks_told_to_stop();
         if dropping == DeletedTenantCleanupExtent::OfAll {
             self.publish_tenants_to_fleet(false);
             fleet.drop_deleted_tenants(&goes_on)?;
@@ -579,7 +579,7 @@ impl RemovalAgent {
         }
         // Drop etcd's acknowledgements before the disk's rows, or a start would mistake the store for an old snapshot.
         fleet.drop_acks_of_dropped_tenants(self.root.storage().identity(), &goes_on)?;
-        self.removing.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::Another)
+        self.remover.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::Another)
     }
 
     /// Rereads the unfinished requests from the ledger. A coordinator may be slow, so the lock is released meanwhile, and
@@ -605,7 +605,7 @@ impl RemovalAgent {
 
     /// Allows writes again where a removal is acknowledged, but the ledger's answer was lost or reopening the scope failed.
     fn open_acknowledged_scopes(&self, pending: &[Pending]) {
-        for (scope, state) in self.removing.closed_scopes() {
+        for (scope, state) in self.remover.closed_scopes() {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
             let is_running = !self.work.lock().running.is_empty();
             if !is_pending && !is_running && self.root.storage().applied().covers(&scope, state.generation) {
@@ -629,16 +629,15 @@ impl RemovalAgent {
         let storage = self.root.storage();
         if !storage.applied().covers(scope, *generation) {
             self.require_scope_deletable_in_fleet(removal)?;
-            self.removing.remove(removal)?;
+            self.remover.remove(removal)?;
             // The ledger may have been restored meanwhile, and may have given this generation to another request.
             self.progress_unless_ledger_rolled_back()?;
         }
-        self.stand_in_state.prune_saved_directory_outline()?;
+        self.stand_in.prune_saved_outline()?;
         if let Some(membership) = &self.membership {
-            membership.ledger().record_undeleted_files(
-                storage.identity(),
-                self.removing.count_files_no_removal_deletes()?,
-            )?;
+            membership
+                .ledger()
+                .record_undeleted_files(storage.identity(), self.remover.count_files_no_removal_deletes()?)?;
         }
         if let Err(e) = self.ledger.ack(storage.identity(), scope, *generation) {
             // Perhaps only the answer was lost. If the removal is no longer pending, the ledger has recorded or dropped it.
@@ -657,7 +656,7 @@ impl RemovalAgent {
         }
         let then =
             "the scope stays closed on that host, which retries by itself, or at once after fencefs retry";
-        self.removing.prove_ownership_allowing_unknown_tenant(&removal.scope).map_err(|e| match e.kind() {
+        self.remover.prove_ownership_allowing_unknown_tenant(&removal.scope).map_err(|e| match e.kind() {
             Kind::UnprovenOwnership | Kind::UnsupportedCleanup => {
                 Error::new(e.kind(), format!("{}: {e} ({then})", e.code()))
             }
@@ -680,13 +679,13 @@ impl RemovalAgent {
         match &done {
             Ok(()) => log::info!("removed {scope} up to generation {generation}"),
             // The daemon's shutdown has interrupted the removal. The next start repeats it.
-            Err(_) if self.removing.are_long_walks_told_to_stop() => {
+            Err(_) if self.remover.are_long_walks_told_to_stop() => {
                 self.work.lock().running.remove(scope);
                 return;
             }
             Err(e) => {
                 log::error!("removal {generation} of {scope} failed and will be tried again: {e}");
-                self.removing.note_removal_failed(scope, generation, e);
+                self.remover.note_removal_failed(scope, generation, e);
                 if let Err(e) = self.ledger.note_failure(generation, &e.to_string()) {
                     log::warn!("cannot record the failure of removal {generation}: {e}");
                 }
@@ -715,15 +714,15 @@ impl RemovalAgent {
     }
 
     fn empty_trash(&self) {
-        let collected = self.removing.empty_trash();
+        let collected = self.remover.empty_trash();
         let mut work = self.work.lock();
         work.is_emptying_trash = false;
-        if !self.removing.are_long_walks_told_to_stop() {
+        if !self.remover.are_long_walks_told_to_stop() {
             self.errors.note_task_outcome("cannot empty the trash", &collected);
         }
         match collected {
             Ok(_) => work.trash_retry = None,
-            Err(_) if self.removing.are_long_walks_told_to_stop() => {}
+            Err(_) if self.remover.are_long_walks_told_to_stop() => {}
             Err(e) => {
                 log::warn!("cannot yet delete the files of a logical removal: {e}");
                 work.trash_retry = Some(RetryBackoff::after_another_failure(work.trash_retry));

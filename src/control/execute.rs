@@ -57,7 +57,7 @@ pub fn execute(
         }
         Command::Evict { to_percent } => {
             require_store_admin(asker, "evict")?;
-            let evicted = store.evicting.evict_to_percent(*to_percent);
+            let evicted = store.evictor.evict_to_percent(*to_percent);
             let (used, keys, quota) = store.quotas.usage(None);
             let reached = u128::from(used) * 100 <= u128::from(quota) * u128::from(*to_percent);
             let mut reply = into_json_map(json!({

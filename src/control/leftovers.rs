@@ -32,7 +32,7 @@ pub(crate) fn undeleted_files_reply_fields(
         _ if request.acked.is_empty() => BTreeMap::new(),
         Some(fleet) => fleet.undeleted_files_by_store()?,
         None => {
-            BTreeMap::from([(store.storage().identity(), store.removing.count_files_no_removal_deletes()?)])
+            BTreeMap::from([(store.storage().identity(), store.remover.count_files_no_removal_deletes()?)])
         }
     };
     stores.retain(|storage, _| request.acked.contains(storage));

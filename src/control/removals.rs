@@ -26,7 +26,7 @@ use crate::ledger::{
 };
 use crate::os::kernel;
 use crate::scope::{Audience, Generation, Mode, Scope};
-use crate::store::{Store, StoreDirectoryOutline, StoreRoot};
+use crate::store::{Outline, Store, StoreRoot};
 
 /// An open store and its removals.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Removals {
     ) -> Result<Arc<Removals>> {
         let root = StoreRoot::lock(root)?;
         let prepare = |store: &Arc<Store>, _: &dyn Fn()| {
-            store.stand_in_state.take_over_from_stand_in_store(None, &StoreDirectoryOutline::default())
+            store.stand_in.take_over_from_stand_in_store(None, &Outline::default())
         };
         let removals =
             Removals::open_without_store_background_thread(root, settings, coordinator, progress, prepare)?;
@@ -284,7 +284,7 @@ impl Removals {
                 _ => Err(unknown),
             };
         }
-        if mode == Mode::Physical { self.store.removing.prove_scope_ownership(scope) } else { Ok(()) }
+        if mode == Mode::Physical { self.store.remover.prove_scope_ownership(scope) } else { Ok(()) }
     }
 
     /// Returns a request, with its current state on this host.
@@ -301,7 +301,7 @@ impl Removals {
     /// Fails with [`Kind::NoAnswer`] instead of waiting if the disk of a local ledger hangs.
     pub fn counts(&self) -> Result<BTreeMap<RequestState, u64>> {
         let unfinished =
-            [RequestState::Pending, RequestState::Removing, RequestState::Applied, RequestState::Failed];
+            [RequestState::Pending, RequestState::Remover, RequestState::Applied, RequestState::Failed];
         let mut counts = BTreeMap::from(unfinished.map(|state| (state, 0)));
         if self.is_shared() {
             for (generation, scope) in self.agent.unfinished_requests() {
@@ -322,7 +322,7 @@ impl Removals {
     /// Returns JSON fields with this store's progress on a removal: `deleted_records`, and for a removal of all tenants
     /// `left_alone`, the number of entries in an attached Mooncake directory that are not records and so are not deleted.
     pub fn done_here(&self, request: &Request) -> Map<String, Value> {
-        let deleted = self.store().removing.deleted_record_count(&request.scope, request.generation);
+        let deleted = self.store().remover.deleted_record_count(&request.scope, request.generation);
         let mut done = Map::from_iter([("deleted_records".to_owned(), Value::from(deleted))]);
         if let Some(left) =
             self.store().recovery.rejected_legacy_entry_count().filter(|_| request.scope == Scope::Global)
@@ -392,7 +392,7 @@ impl Removals {
     pub fn poll(&self, storage: Uuid) -> Result<Vec<Pending>> {
         let mut pending = self.ledger.poll(storage)?;
         if storage == self.store.storage().identity() {
-            for (scope, closed) in self.store.removing.closed_scopes() {
+            for (scope, closed) in self.store.remover.closed_scopes() {
                 if !pending.iter().any(|p| p.scope == scope) {
                     let mode = self.removal_mode(&scope, closed.generation)?;
                     pending.push(Pending { scope, generation: closed.generation, mode });
@@ -490,7 +490,7 @@ impl Removals {
             // Keep the error: if the scope failed to accept writes again, the ledger shows a complete request and no error.
             (RequestState::Applied, failed)
         } else if is_running {
-            (RequestState::Removing, None)
+            (RequestState::Remover, None)
         } else {
             (RequestState::Pending, None)
         }
@@ -505,7 +505,7 @@ fn close_scopes_of_pending_removals(store: &Store, ledger: &dyn Ledger) -> Resul
         .storage()
         .adopt_requests_and_lowest_epochs(ledger, &mut standing, || Ok(store.records.tenant_names()))?;
     for removal in &standing.pending {
-        store.removing.accept_removal(removal);
+        store.remover.accept_removal(removal);
     }
     Ok(())
 }
@@ -611,7 +611,7 @@ mod tests {
         let [is_hiding, is_released] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
         let hiding = Arc::clone(&is_hiding);
         let released = Arc::clone(&is_released);
-        removals.store().removing.set_removal_accepted_callback(Arc::new(move || {
+        removals.store().remover.set_removal_accepted_callback(Arc::new(move || {
             hiding.swap(true, Ordering::SeqCst) || wait_until(|| released.load(Ordering::SeqCst))
         }));
         std::thread::scope(|threads| {
@@ -636,7 +636,7 @@ mod tests {
         let outcomes = removals.outcomes();
         let made = removals.submit(&scope, Mode::Physical, None).unwrap().request;
         assert_eq!(outcomes.recv_timeout(Duration::from_secs(60)), Ok(made.generation));
-        assert!(wait_until(|| removals.store().removing.closed_scopes().is_empty()));
+        assert!(wait_until(|| removals.store().remover.closed_scopes().is_empty()));
         assert_eq!(removals.pending_count(&Audience::Store), 1);
         // This store cannot acknowledge on behalf of the other store.
         let e = removals.ack(other, &scope, made.generation).unwrap_err();

@@ -12,7 +12,7 @@ const MAX_KEYS: usize = 128;
 const KEYS_OFFSET: usize = 16 + 4 * MAX_KEYS;
 const ARGUMENT_BYTES: usize = KEYS_OFFSET + 15360;
 
-pub(crate) const TIMED_PIN_IOCTL_OPCODE: Opcode =
+pub(crate) const RETAIN_OPCODE: Opcode =
     opcode::read_write::<[u8; ARGUMENT_BYTES]>(super::ioctl::IOCTL_TYPE_BYTE, 10);
 
 #[derive(Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use fuser::ReplyXattr;
 
 use crate::fuse::publisher::ValuePublisher;
-use crate::store::service::keeper::BackgroundKeeper;
+use crate::store::service::keeper::Keeper;
 use crate::store::values::watch::WriteWatch;
 use crate::tables::census::{Census, LengthsByFieldPath};
 use crate::workers::Workers;
@@ -50,7 +50,7 @@ const TEMPORARY_THREADS: [&str; 5] =
 /// Answers once the mount is at rest, or with ETIMEDOUT.
 pub(super) fn reply_once_mount_is_idle(
     watch: &Arc<WriteWatch>,
-    keeper: &Arc<BackgroundKeeper>,
+    keeper: &Arc<Keeper>,
     workers: &Arc<Workers>,
     publisher: &Arc<ValuePublisher>,
     size: u32,
@@ -86,7 +86,7 @@ pub(super) fn reply_with_table_row_counts(root: &impl Census, size: u32, reply: 
 
 fn wait_until_mount_is_idle(
     watch: &Arc<WriteWatch>,
-    keeper: &BackgroundKeeper,
+    keeper: &Keeper,
     workers: &Workers,
     publisher: &Arc<ValuePublisher>,
 ) -> bool {

@@ -18,7 +18,7 @@ mod hand_over;
 mod identify;
 mod inodes;
 mod kernel_cache;
-mod loads;
+mod lender;
 mod lookup_counts;
 mod mount;
 mod namespace;

@@ -8,7 +8,7 @@ use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::open_files::pending_write::PendingWriteTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::retry::locked_dirs::DirectoryLockRetryTracker;
-use crate::fuse::retry::table::EstaleRetryTable;
+use crate::fuse::retry::table::RetryTable;
 use crate::fuse::takeover::gate::HandOverGate;
 use crate::fuse::takeover::held::RequestsHeldForNextDaemon;
 use crate::workers::Workers;
@@ -17,7 +17,7 @@ use crate::workers::Workers;
 pub(super) struct Shared {
     pub(super) held: RequestsHeldForNextDaemon,
     pub(super) locked: DirectoryLockRetryTracker,
-    pub(super) retries: EstaleRetryTable,
+    pub(super) retries: RetryTable,
     pub(super) gate: HandOverGate,
     pub(super) writes: Arc<PendingWriteTable>,
     pub(super) opens: OpenFileTable,

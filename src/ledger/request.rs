@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use crate::scope::{Generation, Mode, Scope};
 
-/// The state of a removal request. Only the local daemon knows `Removing` and `Applied`; a ledger stores the others.
+/// The state of a removal request. Only the local daemon knows `Remover` and `Applied`; a ledger stores the others.
 /// Programs get a state's number from the ioctls, so the numbers never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -13,7 +13,7 @@ pub enum RequestState {
     /// Not begun, or waiting for its next attempt.
     Pending = 0,
     /// An attempt is under way.
-    Removing = 1,
+    Remover = 1,
     /// This store has applied the request, but it or another target has yet to acknowledge it.
     Applied = 2,
     /// Acknowledged by every target that was not retired.
@@ -27,7 +27,7 @@ impl RequestState {
     pub fn as_str(self) -> &'static str {
         match self {
             RequestState::Pending => "pending",
-            RequestState::Removing => "removing",
+            RequestState::Remover => "removing",
             RequestState::Applied => "applied",
             RequestState::Complete => "complete",
             RequestState::Failed => "failed",

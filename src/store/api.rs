@@ -7,18 +7,18 @@ use crate::config::StoreSettings;
 use crate::error::Result;
 use crate::ledger::{Pending, StorageFile};
 use crate::os::memory;
-use crate::store::StoreDirectoryOutline;
+use crate::store::Outline;
 use crate::store::base::Base;
 use crate::store::base::root::store_root::NO_ROOM_TO_START_MESSAGE;
 use crate::store::base::root::store_root::StoreRoot;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::names::namespace::NamespaceEditor;
 use crate::store::names::tenants::TenantEditor;
 use crate::store::opening::mark_open_and_build_shared_parts;
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::service::disk_check::DiskCheck;
-use crate::store::service::keeper::BackgroundKeeper;
+use crate::store::service::keeper::Keeper;
 use crate::store::service::recovery::Recovery;
 use crate::store::service::recovery::checkpoint::{CleanStopMark, take_clean_stop_mark};
 use crate::store::service::reporter::StatusReporter;
@@ -33,32 +33,32 @@ use crate::store::values::editor::ValueEditor;
 use crate::store::values::hits::HitCounter;
 use crate::store::values::mover::RecordMover;
 use crate::store::values::reader::ValueReader;
-use crate::store::values::survivors::InheritedOpenFileTracker;
+use crate::store::values::survivors::Survivors;
 use crate::store::values::tree::KeyTree;
 use crate::store::values::watch::WriteWatch;
 use crate::store::values::writer::ValueWriter;
 
 /// An open store. Dropping it stops its threads, and the lock is released once they and every [`Staged`] have ended.
 pub(crate) struct Store {
-    pub(crate) keeper: Arc<BackgroundKeeper>,
+    pub(crate) keeper: Arc<Keeper>,
     pub(crate) reporter: Arc<StatusReporter>,
     pub(crate) recovery: Arc<Recovery>,
-    pub(crate) stand_in_state: Arc<StandInTransfer>,
+    pub(crate) stand_in: Arc<StandInTransfer>,
     pub(crate) disk_check: Arc<DiskCheck>,
     pub(crate) namespace: Arc<NamespaceEditor>,
     pub(crate) tenants: Arc<TenantEditor>,
     pub(crate) writer: Arc<ValueWriter>,
     pub(crate) watch: Arc<WriteWatch>,
-    pub(crate) survivors: Arc<InheritedOpenFileTracker>,
+    pub(crate) survivors: Arc<Survivors>,
     pub(crate) editor: Arc<ValueEditor>,
     pub(crate) attributes: Arc<AttributeWriter>,
     pub(crate) mover: Arc<RecordMover>,
     pub(crate) reader: Arc<ValueReader>,
     pub(crate) hits: Arc<HitCounter>,
     pub(crate) tree: Arc<KeyTree>,
-    pub(crate) removing: Arc<Removing>,
-    pub(crate) capacity: Arc<SpaceAllocator>,
-    pub(crate) evicting: Arc<Evictor>,
+    pub(crate) remover: Arc<Remover>,
+    pub(crate) allocator: Arc<SpaceAllocator>,
+    pub(crate) evictor: Arc<Evictor>,
     pub(crate) lifetimes: Arc<KeyLifetimes>,
     pub(crate) meter: Arc<SpaceMeter>,
     pub(crate) quotas: Arc<Quotas>,
@@ -66,7 +66,7 @@ pub(crate) struct Store {
     base: Arc<Base>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, base } except { keeper, reporter, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter });
+tables!(Store { tenants, survivors, hits, remover, evictor, lifetimes, quotas, records, base } except { keeper, reporter, recovery, stand_in, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, allocator, meter });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -100,13 +100,13 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let store = Store::open_without_background_work(root, settings, pending, progress)?;
-        store.stand_in_state.take_over_from_stand_in_store(None, &StoreDirectoryOutline::default())?;
-        store.removing.count_trash_bytes_from_before_start();
+        store.stand_in.take_over_from_stand_in_store(None, &Outline::default())?;
+        store.remover.count_trash_bytes_from_before_start();
         store.keeper.start_keeper()?;
         Ok(store)
     }
 
-    /// Like [`Store::open`], but nothing expires or is evicted in the background until `BackgroundKeeper::start_keeper`.
+    /// Like [`Store::open`], but nothing expires or is evicted in the background until `Keeper::start_keeper`.
     /// After a crash, the trash is not counted until [`Store::collect_trash`].
     pub(crate) fn open_without_background_work(
         root: StoreRoot,
@@ -120,38 +120,31 @@ impl Store {
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
         let lifetimes = Arc::new(KeyLifetimes::new(&base, &records, &quotas, &meter)?);
-        let evicting = Arc::new(Evictor::new(&base, &records, &quotas, &meter, &lifetimes));
-        let capacity = Arc::new(SpaceAllocator::new(&base, &records, &quotas, &meter, &evicting));
-        let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
+        let evictor = Arc::new(Evictor::new(&base, &records, &quotas, &meter, &lifetimes));
+        let allocator = Arc::new(SpaceAllocator::new(&base, &records, &quotas, &meter, &evictor));
+        let remover = Arc::new(Remover::new(&base, &records, &quotas, &meter, pending));
         let tree = Arc::new(KeyTree::new(&base, &records, &lifetimes));
         let hits = Arc::new(HitCounter::new(&base, &quotas));
         let reader = Arc::new(ValueReader::new(&base, &records, &lifetimes, &tree, &hits));
-        let mover = Arc::new(RecordMover::new(&base, &records, &quotas, &capacity, &removing, &reader));
+        let mover = Arc::new(RecordMover::new(&base, &records, &quotas, &allocator, &remover, &reader));
         let attributes =
-            Arc::new(AttributeWriter::new(&base, &records, &quotas, &meter, &lifetimes, &capacity, &mover));
+            Arc::new(AttributeWriter::new(&base, &records, &quotas, &meter, &lifetimes, &allocator, &mover));
         let editor = Arc::new(ValueEditor::new(
             &base,
             &records,
             &meter,
             &lifetimes,
-            &capacity,
+            &allocator,
             &hits,
             &reader,
             &mover,
             &attributes,
         ));
-        let survivors = Arc::new(InheritedOpenFileTracker::new(
-            &base,
-            &records,
-            &meter,
-            &evicting,
-            &capacity,
-            &attributes,
-            &editor,
-        )?);
-        let watch = Arc::new(WriteWatch::new(&base, &quotas, &meter, &capacity, &attributes, &survivors));
+        let survivors =
+            Arc::new(Survivors::new(&base, &records, &meter, &evictor, &allocator, &attributes, &editor)?);
+        let watch = Arc::new(WriteWatch::new(&base, &quotas, &meter, &allocator, &attributes, &survivors));
         let writer = Arc::new(ValueWriter::new(
-            &base, &records, &quotas, &meter, &lifetimes, &evicting, &capacity, &tree, &hits, &reader,
+            &base, &records, &quotas, &meter, &lifetimes, &evictor, &allocator, &tree, &hits, &reader,
             &mover, &editor, &survivors, &watch,
         ));
         let tenants = Arc::new(TenantEditor::new(
@@ -159,8 +152,8 @@ impl Store {
             &records,
             &quotas,
             &lifetimes,
-            &evicting,
-            &removing,
+            &evictor,
+            &remover,
             &tree,
             &attributes,
         ));
@@ -169,20 +162,20 @@ impl Store {
             &records,
             &quotas,
             &meter,
-            &evicting,
+            &evictor,
             &hits,
             &mover,
             &attributes,
             &writer,
             &tenants,
         ));
-        let disk_check = Arc::new(DiskCheck::new(&base, &records, &capacity, &removing, &tree, &attributes));
-        let stand_in_state = Arc::new(StandInTransfer::new(
+        let disk_check = Arc::new(DiskCheck::new(&base, &records, &allocator, &remover, &tree, &attributes));
+        let stand_in = Arc::new(StandInTransfer::new(
             &base,
             &records,
             &quotas,
             &lifetimes,
-            &removing,
+            &remover,
             &tree,
             &reader,
             &attributes,
@@ -192,27 +185,27 @@ impl Store {
             &disk_check,
         ));
         let recovery =
-            Arc::new(Recovery::new(&base, &records, &lifetimes, &removing, &mover, &survivors, &tenants));
+            Arc::new(Recovery::new(&base, &records, &lifetimes, &remover, &mover, &survivors, &tenants));
         let reporter = Arc::new(StatusReporter::new(
             &base,
             &records,
             &quotas,
             &meter,
-            &removing,
+            &remover,
             &hits,
             &watch,
             &disk_check,
             &recovery,
         ));
-        let keeper = Arc::new(BackgroundKeeper::new(
-            &base, &records, &quotas, &meter, &lifetimes, &evicting, &removing, &mover, &survivors, &tenants,
+        let keeper = Arc::new(Keeper::new(
+            &base, &records, &quotas, &meter, &lifetimes, &evictor, &remover, &mover, &survivors, &tenants,
             &recovery,
         ));
         let store = Arc::new(Store {
             keeper,
             reporter,
             recovery,
-            stand_in_state,
+            stand_in,
             disk_check,
             namespace,
             tenants,
@@ -225,9 +218,9 @@ impl Store {
             reader,
             hits,
             tree,
-            removing,
-            capacity,
-            evicting,
+            remover,
+            allocator,
+            evictor,
             lifetimes,
             meter,
             quotas,
@@ -260,7 +253,7 @@ impl Store {
         self.recovery.save_sync_time_and_report_losses()?;
         self.lifetimes.ttl_tracking_state().restart_deadline_scan();
         // If this fails, only the usage count is wrong, so note the error and let the start continue.
-        if let Err(e) = self.removing.count_usage_of_undeleted_records(undeleted) {
+        if let Err(e) = self.remover.count_usage_of_undeleted_records(undeleted) {
             self.base
                 .errors
                 .note_private_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
@@ -282,7 +275,7 @@ impl Store {
             // The rest of the start creates files too.
             data.create_unnamed_file().map(drop)
         };
-        self.capacity
+        self.allocator
             .evict_until_step_succeeds(mark_open)
             .map_err(|e| if e.is_full_disk() { e.context(NO_ROOM_TO_START_MESSAGE) } else { e })?;
         self.base.root.record_whether_closed_cleanly(false);
@@ -296,13 +289,12 @@ impl Store {
         self.survivors.stop_polling_open_files();
         self.survivors.save_puts_at_stop();
         self.disk_check.delete_values_with_write_errors()?;
-        self.mover
-            .advance_all_directory_renames(crate::config::limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
+        self.mover.advance_all_directory_renames(crate::config::limits::FOLLOWERS_AT_ONCE, Turn::endless());
         if !self.meter.remeasure_all_scheduled_value_sizes() {
             self.base.run_state.invalidate_checkpoint();
         }
         self.recovery.join_eviction_order_writer();
-        self.removing.ownership_proof_task().join();
+        self.remover.ownership_proof_task().join();
         self.recovery.save_clean_stop_state()?;
         self.recovery.clear_unclean_stop_mark()?;
         self.base.root.record_whether_closed_cleanly(true);

@@ -9,7 +9,7 @@ use crate::ledger::Pending;
 use crate::os::Timespec;
 use crate::store::base::Base;
 use crate::store::base::disk::Disk;
-use crate::store::base::disk::horizon::LastSyncTracker;
+use crate::store::base::disk::horizon::Horizon;
 use crate::store::base::index::Index;
 use crate::store::base::index::check::CheckedIndexLock;
 use crate::store::base::open_writes::OpenWriteTable;
@@ -69,11 +69,7 @@ pub(in crate::store) fn mark_open_and_build_shared_parts(
         root.spare.release_and_retry_if_disk_full(|| run_state.mark_store_open_on_disk(disk.data_dir()))?;
     }
     let base = Arc::new(Base {
-        horizon: LastSyncTracker::load_from_disk(
-            &disk,
-            run_state.was_last_stop_unclean(),
-            root.ended.clone(),
-        )?,
+        horizon: Horizon::load_from_disk(&disk, run_state.was_last_stop_unclean(), root.ended.clone())?,
         disk,
         index: Arc::new(CheckedIndexLock::new(Index::new(order, root_attr))),
         writes: Arc::new(OpenWriteTable::new()),

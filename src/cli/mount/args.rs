@@ -27,7 +27,7 @@ use crate::format::legacy;
 use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
 use crate::store::mooncake::tenant_map::{TenantMap, TenantRule};
-use crate::store::{MountSizeSettings, StoreDirectoryOutline};
+use crate::store::{MountSizeSettings, Outline};
 use crate::supervision::running_daemon::{self, RunningDaemon};
 use crate::supervision::serving::{DaemonStartReason, StandInConditions};
 
@@ -559,7 +559,7 @@ impl MountArgs {
     pub(super) fn daemon_settings(
         &self,
         continues_mount: bool,
-        last: &StoreDirectoryOutline,
+        last: &Outline,
     ) -> Result<(StoreSettings, MountSizeSettings)> {
         self.min_free_bytes()?;
         let continues_mount = continues_mount && self.drive_fault().is_none();

@@ -12,7 +12,7 @@ use super::in_force::AppliedConfigFileContents;
 use super::on_signal::SignalHandler;
 use super::options::spelled;
 use super::options::table::{self, OptionVisibility};
-use super::outline_file::StoreSummaryMemfd;
+use super::outline_file::OutlineFile;
 use super::reporter::LifecycleReporter;
 use super::start::{DaemonStartup, ServedStore};
 use super::tenants::PendingTenantsFile;
@@ -43,7 +43,7 @@ struct Daemon<'a> {
     reporter: &'a Arc<LifecycleReporter>,
     place: &'a MountPaths,
     served: &'a ServedStore,
-    outline: Option<Arc<StoreSummaryMemfd>>,
+    outline: Option<Arc<OutlineFile>>,
     probation: Probation,
 }
 

@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use super::drive_check::{Drive, DriveCheckProcess, DriveHangDetector};
-use super::outline_file::StoreSummaryMemfd;
+use super::outline_file::OutlineFile;
 use crate::channels::launch::DAMAGED_STORE_CAUSE_PREFIX;
 use crate::channels::pipe::ParentPipe;
 use crate::error::Result;
@@ -43,7 +43,7 @@ pub(super) type WatchedStore = Arc<OnceLock<Weak<Store>>>;
 /// Tells the supervisor if the drive fails or hangs, or the store is deleted. The watch ends when the result is dropped.
 pub(super) fn watch_for_outage(
     drive: Drive,
-    outline: Arc<StoreSummaryMemfd>,
+    outline: Arc<OutlineFile>,
     supervisor: Arc<ParentPipe>,
 ) -> Result<WatchedStore> {
     let watched = WatchedStore::default();

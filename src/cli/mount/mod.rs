@@ -58,7 +58,7 @@ use crate::supervision::supervisor;
 use args::MountArgs;
 use in_force::AppliedConfigFileContents;
 use options::spelled;
-use outline_file::StoreSummaryMemfd;
+use outline_file::OutlineFile;
 use reporter::LifecycleReporter;
 use underlay::UndoableMountpointChanges;
 
@@ -225,7 +225,7 @@ fn check_daemon_would_start(args: &MountArgs) -> Result<()> {
 /// Whether the next daemon may serve a stand-in store if the real one fails. Fails if it may not and the drive is faulty.
 fn may_use_stand_in_store(args: &MountArgs) -> Result<bool> {
     let occasion = DaemonStartReason::of_reload(stand_in::stand_in_dir_of_supervisor().is_some());
-    let has_outline = || StoreSummaryMemfd::of_supervisor().is_some_and(|file| !file.read().is_empty());
+    let has_outline = || OutlineFile::of_supervisor().is_some_and(|file| !file.read().is_empty());
     let fault = args.drive_fault();
     let lacks_tenants = fault.is_some() && args.tenants.is_none() && !has_outline();
     let obstacle = match fault {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rustix::process::Signal;
 
-use super::outline_file::StoreSummaryMemfd;
+use super::outline_file::OutlineFile;
 use super::reporter::LifecycleReporter;
 use super::tenants::in_place::InPlaceReloader;
 use crate::channels::signals;
@@ -21,7 +21,7 @@ pub(super) struct SignalHandler {
     pub(super) reporter: Arc<LifecycleReporter>,
     pub(super) place: MountPaths,
     /// Where to save the store's tenants and directories at a hand-over. Set only if a stand-in store may serve next.
-    pub(super) outline: Option<Arc<StoreSummaryMemfd>>,
+    pub(super) outline: Option<Arc<OutlineFile>>,
 }
 
 impl SignalHandler {

@@ -13,7 +13,7 @@ use crate::channels::memory;
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::os;
-use crate::store::{Store, StoreDirectoryOutline};
+use crate::store::{Outline, Store};
 use crate::supervision::supervised;
 use crate::sync::spawn;
 
@@ -28,29 +28,29 @@ const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(60);
 const FINAL_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A daemon's handle on the supervisor's memfd with the store's outline, a summary of its tenants and directories.
-pub(super) struct StoreSummaryMemfd {
+pub(super) struct OutlineFile {
     file: File,
     /// The outline of tenants and directories that this process has last read from the memfd or written to it.
-    last: Mutex<Arc<StoreDirectoryOutline>>,
+    last: Mutex<Arc<Outline>>,
     /// The outline of tenants and directories that this process has last saved in the store.
-    saved: Mutex<Arc<StoreDirectoryOutline>>,
+    saved: Mutex<Arc<Outline>>,
 }
 
-impl StoreSummaryMemfd {
+impl OutlineFile {
     /// Opens the supervisor's memfd. Returns `None` if this process's parent does not keep it.
-    pub(super) fn of_supervisor() -> Option<Arc<StoreSummaryMemfd>> {
+    pub(super) fn of_supervisor() -> Option<Arc<OutlineFile>> {
         let file = supervised::supervisor_memfd(memory::STORE_OUTLINE_MEMFD)?;
-        Some(Arc::new(StoreSummaryMemfd { file, last: Mutex::default(), saved: Mutex::default() }))
+        Some(Arc::new(OutlineFile { file, last: Mutex::default(), saved: Mutex::default() }))
     }
 
     /// Reads the outline of the store's tenants and directories. It is empty if no daemon has written a complete one.
-    pub(super) fn read(&self) -> Arc<StoreDirectoryOutline> {
-        let outline = Arc::new(StoreDirectoryOutline::parse(&os::read_all(&self.file).unwrap_or_default()));
+    pub(super) fn read(&self) -> Arc<Outline> {
+        let outline = Arc::new(Outline::parse(&os::read_all(&self.file).unwrap_or_default()));
         *self.last.lock() = Arc::clone(&outline);
         outline
     }
 
-    pub(super) fn write(&self, outline: StoreDirectoryOutline) {
+    pub(super) fn write(&self, outline: Outline) {
         let mut last = self.last.lock();
         if **last == outline {
             return;
@@ -64,7 +64,7 @@ impl StoreSummaryMemfd {
     pub(super) fn update(&self, store: &Store, uses_disk: bool) {
         let uses_disk = uses_disk && !store.disk.is_disk_failed();
         let last = Arc::clone(&self.last.lock());
-        self.write(store.stand_in_state.build_directory_outline(&last, uses_disk));
+        self.write(store.stand_in.build_outline(&last, uses_disk));
         if uses_disk {
             self.save_in_store_if_changed(store);
         }
@@ -74,7 +74,7 @@ impl StoreSummaryMemfd {
         let mut saved = self.saved.lock();
         let outline = Arc::clone(&self.last.lock());
         if *saved != outline {
-            match store.stand_in_state.save_directory_outline(Some(&outline)) {
+            match store.stand_in.save_outline(Some(&outline)) {
                 Ok(()) => *saved = outline,
                 Err(e) => log::debug!("cannot save the outline in the store: {e}"),
             }

@@ -14,7 +14,7 @@ use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::ledger::{EtcdLedger, Ledger};
 use crate::store::service::stand_in::absent::AbsentNames;
-use crate::store::{MissingDrive, MountSizeSettings, StandInCause, Store, StoreDirectoryOutline, StoreRoot};
+use crate::store::{MissingDrive, MountSizeSettings, Outline, StandInCause, Store, StoreRoot};
 use crate::sync::spawn;
 
 /// The nominal quota of the in-memory stand-in store, which is never reached. Its tmpfs is the real limit.
@@ -48,7 +48,7 @@ impl StandIn {
         drive: &Path,
         cause: StandInCause,
         why: &str,
-        outline: &Arc<StoreDirectoryOutline>,
+        outline: &Arc<Outline>,
         keep_awake: bool,
     ) -> Result<StandIn> {
         log::error!(
@@ -63,8 +63,8 @@ impl StandIn {
             why.to_owned(),
             !outline.is_empty(),
         ));
-        store.stand_in_state.learn_pins(outline);
-        if let Err(e) = store.stand_in_state.create_dirs_from_outline_once(outline, is_new) {
+        store.stand_in.learn_pins(outline);
+        if let Err(e) = store.stand_in.create_dirs_from_outline_once(outline, is_new) {
             log::error!("the stand-in lacks some of the store's tenants or directories: {e}");
         }
         Ok(stand_in)
@@ -73,11 +73,11 @@ impl StandIn {
     /// Opens a stand-in store while the store at `path` is being opened. Also returns `known` with the tenants now on disk.
     pub(super) fn open_while_store_opens(
         path: &Path,
-        known: &StoreDirectoryOutline,
+        known: &Outline,
         has_attached: bool,
         is_in_fleet: bool,
         keep_awake: bool,
-    ) -> Result<(StandIn, StoreDirectoryOutline)> {
+    ) -> Result<(StandIn, Outline)> {
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
         let ledger = StoreRoot::read_applied_and_accepted_removals(path)?;
@@ -85,23 +85,18 @@ impl StandIn {
         // A fleet's host learns only from its coordinator which values were removed while it was away.
         // A drive that returns to an earlier stand-in may have forgotten its last deletions.
         let has_current_values = updated.is_some() && !is_in_fleet && is_new;
-        store.stand_in_state.become_stand_in_for_opening_store(
-            path,
-            &ledger,
-            has_attached,
-            has_current_values,
-        )?;
+        store.stand_in.become_stand_in_for_opening_store(path, &ledger, has_attached, has_current_values)?;
         let outline = match updated {
             // Create only the tenants. The stand-in store reads each directory from the real store at its first use.
             Some(mut outline) => {
                 outline.note_removals(ledger.removed.generations_by_scope());
                 outline.merge_minimum_epochs(&ledger.baseline);
                 outline.track_removals_since(known);
-                store.stand_in_state.create_tenants_from_outline(&outline, is_new)?;
+                store.stand_in.create_tenants_from_outline(&outline, is_new)?;
                 outline
             }
             None => {
-                store.stand_in_state.create_dirs_from_outline_once(known, is_new)?;
+                store.stand_in.create_dirs_from_outline_once(known, is_new)?;
                 known.clone()
             }
         };
@@ -125,11 +120,8 @@ impl StandIn {
                 let Some(stand_in) = open.upgrade() else { return };
                 match news {
                     Ok(Some(fleet)) => {
-                        match stand_in.stand_in_state.apply_unseen_removals(
-                            &fleet.removed,
-                            &fleet.baseline,
-                            heard,
-                        ) {
+                        match stand_in.stand_in.apply_unseen_removals(&fleet.removed, &fleet.baseline, heard)
+                        {
                             Ok(()) => known = Some(fleet),
                             Err(e) => log::error!("cannot carry out a removal in the stand-in: {e}"),
                         }
@@ -179,26 +171,26 @@ impl StandIn {
             &mut |_, _| {},
             |_, _| Ok(()),
         )?;
-        removals.store().stand_in_state.continue_absent_names(absent);
+        removals.store().stand_in.continue_absent_names(absent);
         let open_store = Arc::new(Mutex::new(Arc::downgrade(removals.store())));
         Ok(StandIn { removals, open_store, _dir: dir })
     }
 }
 
 /// Evicts from the store what programs were told is absent while it did not serve. `last` is the last store's outline.
-pub(super) fn drop_absent_values(store: &Store, last: &StoreDirectoryOutline) -> Result<()> {
+pub(super) fn drop_absent_values(store: &Store, last: &Outline) -> Result<()> {
     let names = match stand_in_dir_of_supervisor() {
         Some(dir) => AbsentNames::read(dir.absent_names_path())?,
         None => AbsentNames::default(),
     };
-    store.stand_in_state.drop_absent_values(&names, last)
+    store.stand_in.drop_absent_values(&names, last)
 }
 
 /// Copies to the real store what programs have made in the stand-in store `dir` since that was built from `outline`.
 pub(super) fn carry_contents_over_to_store(
     store: &Arc<Store>,
     dir: StandInDir,
-    outline: &StoreDirectoryOutline,
+    outline: &Outline,
 ) -> Result<()> {
     log::warn!("the store {} serves again in place of the stand-in", store.path().display());
     // The stand-in store's files are outdated once the real store serves, so it must never serve again.
@@ -207,12 +199,11 @@ pub(super) fn carry_contents_over_to_store(
         Ok(stand_in) => stand_in,
         Err(e) => {
             log::warn!("{CONTENTS_LOST_MESSAGE}: {e}");
-            return store.stand_in_state.take_over_from_stand_in_store(None, outline);
+            return store.stand_in.take_over_from_stand_in_store(None, outline);
         }
     };
-    let carried = store
-        .stand_in_state
-        .take_over_from_stand_in_store(Some(&stand_in.removals.store().stand_in_state), outline);
+    let carried =
+        store.stand_in.take_over_from_stand_in_store(Some(&stand_in.removals.store().stand_in), outline);
     if let Err(e) = stand_in.close() {
         log::debug!("cannot close the stand-in: {e}");
     }

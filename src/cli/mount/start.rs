@@ -9,7 +9,7 @@ use crate::channels::memory::ENDED_RECORDS_MEMFD;
 use crate::cli::mount::args::MountArgs;
 use crate::cli::mount::drive_check::Drive;
 use crate::cli::mount::drive_watch::{self, WatchedStore};
-use crate::cli::mount::outline_file::StoreSummaryMemfd;
+use crate::cli::mount::outline_file::OutlineFile;
 use crate::cli::mount::reporter::LifecycleReporter;
 use crate::cli::mount::second_mount;
 use crate::cli::mount::stand_in::{self, StandIn};
@@ -21,7 +21,7 @@ use crate::fuse::{MissingDirectoryCreator, Takeover};
 use crate::os::mountinfo::MountEntry;
 use crate::store::base::disk::ended::EndedRecords;
 use crate::store::service::stand_in::StandInTransfer;
-use crate::store::{NodeId, ROOT, StandInCause, Store, StoreDirectoryOutline, StoreRoot};
+use crate::store::{NodeId, Outline, ROOT, StandInCause, Store, StoreRoot};
 use crate::supervision::place::MountPaths;
 use crate::supervision::serving::{
     DRIVE_RETRY_PAUSE, DaemonStartReason, StandInConditions, StoreOrStandIn, StoreUnavailableCause,
@@ -43,7 +43,7 @@ pub(super) struct DaemonStartup<'a> {
     situation: StandInConditions,
     drive: Option<Drive>,
     /// The supervisor's outline of tenants and directories, if the mount may use a stand-in store.
-    pub(super) outline: Option<Arc<StoreSummaryMemfd>>,
+    pub(super) outline: Option<Arc<OutlineFile>>,
     watched: Option<WatchedStore>,
 }
 
@@ -111,7 +111,7 @@ impl<'a> DaemonStartup<'a> {
         ));
         let drive = args.drive_to_check();
         let may_have_stand_in = args.connection_from_supervisor().is_some() && situation.allows_stand_in();
-        let outline = may_have_stand_in.then(StoreSummaryMemfd::of_supervisor).flatten();
+        let outline = may_have_stand_in.then(OutlineFile::of_supervisor).flatten();
         let awaits_connection = turn.is_some();
         Ok(DaemonStartup {
             args,
@@ -173,8 +173,7 @@ impl<'a> DaemonStartup<'a> {
 
     fn open_temporary_stand_in_store(&mut self, is_in_fleet: bool, keep_awake: bool) -> Result<ServedStore> {
         let known = Some(self.previous_store_outline()).filter(|outline| !outline.is_empty());
-        let known =
-            known.unwrap_or_else(|| Arc::new(StoreDirectoryOutline::read_saved_in_store(&self.place.store)));
+        let known = known.unwrap_or_else(|| Arc::new(Outline::read_saved_in_store(&self.place.store)));
         let has_attached = !self.args.attach_legacy.is_empty();
         let (stand_in, outline) = StandIn::open_while_store_opens(
             &self.place.store,
@@ -255,10 +254,10 @@ impl<'a> DaemonStartup<'a> {
         }
         match self.takeover.as_ref().and_then(|_| stand_in::stand_in_dir_of_supervisor()) {
             Some(dir) => stand_in::carry_contents_over_to_store(store, dir, &outline)?,
-            None => store.stand_in_state.take_over_from_stand_in_store(None, &outline)?,
+            None => store.stand_in.take_over_from_stand_in_store(None, &outline)?,
         }
         if self.outline.is_none()
-            && let Err(e) = store.stand_in_state.save_directory_outline(None)
+            && let Err(e) = store.stand_in.save_outline(None)
         {
             log::debug!("cannot delete the outline of an earlier mount: {e}");
         }
@@ -280,7 +279,7 @@ impl<'a> DaemonStartup<'a> {
     }
 
     /// The outline of the tenants and directories of the store that served last. It is empty if that is not known.
-    pub(super) fn previous_store_outline(&self) -> Arc<StoreDirectoryOutline> {
+    pub(super) fn previous_store_outline(&self) -> Arc<Outline> {
         self.outline.as_ref().map(|file| file.read()).unwrap_or_default()
     }
 

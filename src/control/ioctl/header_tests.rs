@@ -7,7 +7,7 @@ use super::{QUERY_REMOVAL_IOCTL, REMOVE_ALL, RemovalArgument};
 use crate::control::find_ioctl::{FIND_KEYS_IOCTL, FindBatch};
 use crate::control::link_ioctl::{LINK, LinkBatch, TmpfileLink};
 use crate::control::load_ioctls::{self, BORROW_DESCRIPTORS, CONNECT_FD_CHANNEL, LOOK_UP};
-use crate::control::retain_ioctl::{EvictionProtectionBatch, TIMED_PIN_IOCTL_OPCODE};
+use crate::control::retain_ioctl::{EvictionProtectionBatch, RETAIN_OPCODE};
 use crate::key::{Epoch, Tenant};
 use crate::ledger::RequestState;
 use crate::scope::{Generation, Mode, Scope};
@@ -40,9 +40,9 @@ fn the_numbers_are_the_daemons() {
         ("FENCEFS_IOC_LOOK_UP", LOOK_UP),
         ("FENCEFS_IOC_CONNECT", CONNECT_FD_CHANNEL),
         ("FENCEFS_IOC_BORROW", BORROW_DESCRIPTORS),
-        ("FENCEFS_IOC_RETAIN", TIMED_PIN_IOCTL_OPCODE),
+        ("FENCEFS_IOC_RETAIN", RETAIN_OPCODE),
         ("FENCEFS_STATE_PENDING", RequestState::Pending as u32),
-        ("FENCEFS_STATE_REMOVING", RequestState::Removing as u32),
+        ("FENCEFS_STATE_REMOVING", RequestState::Remover as u32),
         ("FENCEFS_STATE_APPLIED", RequestState::Applied as u32),
         ("FENCEFS_STATE_COMPLETE", RequestState::Complete as u32),
         ("FENCEFS_STATE_FAILED", RequestState::Failed as u32),

@@ -12,7 +12,7 @@ use crate::key::{RecordKind, Tenant};
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::{Applied, Baseline, EtcdLedger, Ledger, Pending};
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::{NodeId, Owner, ROOT, Store, StoreDirectoryOutline, StoreRoot};
+use crate::store::{NodeId, Outline, Owner, ROOT, Store, StoreRoot};
 
 const NAME: &str = "returns";
 
@@ -48,7 +48,7 @@ fn close(host: Arc<Removals>) {
 fn wait_until_idle(host: &Removals) {
     let storage = host.store.storage().identity();
     assert!(wait_until(
-        || host.ledger.poll(storage).unwrap().is_empty() && host.store.removing.closed_scopes().is_empty()
+        || host.ledger.poll(storage).unwrap().is_empty() && host.store.remover.closed_scopes().is_empty()
     ));
 }
 
@@ -174,7 +174,7 @@ fn poll_lists_a_missed_removal_whose_generation_is_not_its_own() {
     // Generation 1 belongs to another tenant's request, and the ledger has no generation 2.
     for generation in [1, 2].map(Generation) {
         let missed = Pending { scope: Scope::Tenant(tenant()), generation, mode: Mode::Physical };
-        host.store.removing.accept_removal(&missed);
+        host.store.remover.accept_removal(&missed);
         assert_eq!(host.poll(host.store.storage().identity()).unwrap(), [missed]);
     }
     host.close().unwrap();
@@ -189,7 +189,7 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
     put(&host.store, make_tenant(&host.store));
     let stand_in = &interim.store;
     stand_in
-        .stand_in_state
+        .stand_in
         .become_stand_in_for_opening_store(
             &path,
             &StoreRoot::read_applied_and_accepted_removals(&path).unwrap(),
@@ -198,20 +198,14 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
         )
         .unwrap();
     stand_in
-        .stand_in_state
-        .create_tenants_from_outline(
-            &host.store.stand_in_state.build_directory_outline(&StoreDirectoryOutline::default(), true),
-            true,
-        )
+        .stand_in
+        .create_tenants_from_outline(&host.store.stand_in.build_outline(&Outline::default(), true), true)
         .unwrap();
     let top = stand_in.records.child(ROOT, NAME.as_bytes()).unwrap();
-    let key = stand_in.stand_in_state.key_below(top, b"key").unwrap();
-    stand_in.stand_in_state.supersede_stored_value(top, &key).unwrap();
+    let key = stand_in.stand_in.key_below(top, b"key").unwrap();
+    stand_in.stand_in.supersede_stored_value(top, &key).unwrap();
     put(stand_in, top);
-    host.store
-        .stand_in_state
-        .take_over_from_stand_in_store(Some(&stand_in.stand_in_state), &StoreDirectoryOutline::default())
-        .unwrap();
+    host.store.stand_in.take_over_from_stand_in_store(Some(&stand_in.stand_in), &Outline::default()).unwrap();
     assert!(has_value(&host.store));
     [host, interim].into_iter().for_each(close);
 }
@@ -223,7 +217,7 @@ fn a_stand_in_clears_a_tenant_only_for_a_baseline_above_what_it_has_heard() {
     put(&host.store, make_tenant(&host.store));
     for (generation, stays) in [(64, true), (65, false)] {
         host.store
-            .stand_in_state
+            .stand_in
             .apply_unseen_removals(&Applied::default(), &baseline(generation), Generation(64))
             .unwrap();
         assert_eq!(has_value(&host.store), stays);

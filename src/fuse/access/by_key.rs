@@ -185,8 +185,6 @@ impl AccessControl {
 
     /// The node of the internal directory that holds those keys of the tenant that no path can name.
     pub(crate) fn directory_of_keys_without_path(&self, v: VirtualIno) -> Result<NodeId> {
-        self.store
-            .tree
-            .directory_for_non_path_keys(&self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?)
+        self.store.tree.pathless_dir(&self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?)
     }
 }

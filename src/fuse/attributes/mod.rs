@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::retry::tickets::EstaleRetryTracker;
+use crate::fuse::retry::tickets::Tickets;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::shared::Shared;
@@ -22,7 +22,7 @@ use crate::store::Store;
 pub(super) struct AttributeEditor {
     virtual_files: Arc<VirtualFiles>,
     scheduler: Arc<RequestScheduler>,
-    tickets: Arc<EstaleRetryTracker>,
+    tickets: Arc<Tickets>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     shared: Arc<Shared>,
@@ -41,7 +41,7 @@ impl AttributeEditor {
         shared: &Arc<Shared>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
-        tickets: &Arc<EstaleRetryTracker>,
+        tickets: &Arc<Tickets>,
         scheduler: &Arc<RequestScheduler>,
         virtual_files: &Arc<VirtualFiles>,
     ) -> Arc<Self> {

@@ -43,7 +43,7 @@ impl AttributeEditor {
     }
 
     /// Serves `FENCEFS_IOC_RETAIN`, which pins many keys until a deadline. Returns the argument with each key's errno.
-    pub(crate) fn serve_timed_pin_ioctl(
+    pub(crate) fn serve_retain_ioctl(
         &self,
         who: Caller,
         control: VirtualIno,

@@ -105,7 +105,7 @@ impl AttributeEditor {
         let reads = || {
             self.store.reader.keeps_checksums()
                 || self.store.reader.needs_verification_before_use(id)
-                || self.store.capacity.must_reserve_before_growth(id)
+                || self.store.allocator.must_reserve_before_growth(id)
                 || self.store.reader.is_slow_to_delete(id)
         };
         let cuts = size.is_some()
@@ -162,7 +162,7 @@ impl AttributeEditor {
 
     fn resize(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         let resize = |writing: &PendingWrite| {
-            let resized = self.store.capacity.truncate_and_adjust_space_grant(
+            let resized = self.store.allocator.truncate_and_adjust_space_grant(
                 writing.node,
                 writing.file.file_after_write_blocking(),
                 size,

@@ -96,7 +96,7 @@ pub(super) fn register_revoker_with_store(
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
     revoker.store.survivors.set_mount_descriptors(mount.clone());
     let of_removals = Arc::clone(&mount);
-    let cleared = revoker.store.removing.set_revoke_writers_callback(Arc::new(move |tenants| {
+    let cleared = revoker.store.remover.set_revoke_writers_callback(Arc::new(move |tenants| {
         of_removals.revoker.upgrade().inspect(|revoker| revoker.store.survivors.save_all_puts());
         of_removals.revoke_writers(tenants)
     }));

@@ -145,7 +145,7 @@ impl FileIo {
         self.check_space_for_write(&handle, file, at, data.len() as u64)?;
         if may_evict && handle.node_edited_in_place().is_none() {
             self.store
-                .capacity
+                .allocator
                 .evict_before_write_if_disk_low(handle.open.tenant_epoch.number, data.len() as u64);
         }
         let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
@@ -171,7 +171,7 @@ impl FileIo {
             write(file, data, at).map_err(|e| Error::os("cannot write a value", e))
         };
         let written = match may_evict {
-            true => self.store.capacity.write_with_evict_and_retry(
+            true => self.store.allocator.write_with_evict_and_retry(
                 handle.open.tenant_epoch.number,
                 data.len() as u64,
                 write,
@@ -204,16 +204,16 @@ impl FileIo {
                     handle.writing.iter().for_each(|writing| writing.integrity.count_if_refused(e))
                 };
                 if handle.is_short_of_room {
-                    self.store.capacity.require_edit_within_quota(id, file, at..end).inspect_err(count)?;
+                    self.store.allocator.require_edit_within_quota(id, file, at..end).inspect_err(count)?;
                 }
-                self.store.capacity.grant_and_check_edit_growth(id, file, at..end).inspect_err(count)
+                self.store.allocator.grant_and_check_edit_growth(id, file, at..end).inspect_err(count)
             }
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;
                 handle.refuse_growth_for_map(at)?;
                 self.publisher.refuse_write_of_a_part(writing, at)?;
                 let room =
-                    match self.store.capacity.check_space_for_staged_write(writing.node, file, at, bytes) {
+                    match self.store.allocator.check_space_for_staged_write(writing.node, file, at, bytes) {
                         Ok(Some(growth)) if writing.state(rules::is_close_maybe_unchecked) => {
                             self.store.writer.require_room_to_publish(writing.node, growth)
                         }
@@ -238,7 +238,7 @@ impl FileIo {
     fn check_edit_fits_quota(&self, handle: &Handle) -> Result<()> {
         handle
             .node_edited_in_place()
-            .map_or(Ok(()), |id| self.store.capacity.require_edited_value_within_quota(id))
+            .map_or(Ok(()), |id| self.store.allocator.require_edited_value_within_quota(id))
     }
 
     /// Serves FALLOCATE. Space beyond the quota is refused at once. It may wait for another FALLOCATE or for evictions.
@@ -295,7 +295,7 @@ impl FileIo {
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let copy = || os::copy_between(&content.file, offset, file, to.offset, bytes as usize);
         let copied =
-            self.store.capacity.run_with_eviction_on_filesystem_quota(target.open.tenant_epoch.number, copy);
+            self.store.allocator.run_with_eviction_on_filesystem_quota(target.open.tenant_epoch.number, copy);
         // Only a disk error fails the value. After any other error, programs fall back to write(2).
         if let (Err(e), Some(writing)) = (&copied, &target.writing)
             && e.is_of_disk()

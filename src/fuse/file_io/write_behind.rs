@@ -35,7 +35,7 @@ impl FileIo {
             && handle.open.backing.is_none()
             && !handle.is_overwriting_through_old_inode();
         // ENOSPC must be reported by the write that causes it, so no write is answered early when space may run out.
-        let has_room = self.store.disk.has_ample_free_space() && !self.store.capacity.has_filesystem_quota();
+        let has_room = self.store.disk.has_ample_free_space() && !self.store.allocator.has_filesystem_quota();
         if !sees_all_uses || !has_room || self.shared.workers.has_many_running_changes() {
             return None;
         }

@@ -29,7 +29,7 @@ use crate::fuse::hand_over::drain::{
 };
 use crate::fuse::inodes::incarnation::FAKE_INODE_THAT_PAUSES_EVENT_LOOP;
 use crate::fuse::kernel_cache::unused::drop_unused_entries;
-use crate::fuse::loads::RecordLender;
+use crate::fuse::lender::Lender;
 use crate::fuse::shared::Shared;
 use crate::fuse::takeover::gate::HeldRequestKind;
 use crate::fuse::virtual_files::VirtualFiles;
@@ -310,7 +310,7 @@ fn forward_replies_to_kernel(answers: &UnixDatagram, kernel: &OwnedFd) {
 /// Prepares the connection for the next daemon: waits for open files to be closed, and passes waiting requests on.
 pub(super) struct HandOver {
     event_loops: Arc<EventLoops>,
-    lender: Arc<RecordLender>,
+    lender: Arc<Lender>,
     virtual_files: Arc<VirtualFiles>,
     shared: Arc<Shared>,
     store: Arc<Store>,
@@ -321,7 +321,7 @@ impl HandOver {
         store: &Arc<Store>,
         shared: &Arc<Shared>,
         virtual_files: &Arc<VirtualFiles>,
-        lender: &Arc<RecordLender>,
+        lender: &Arc<Lender>,
         event_loops: &Arc<EventLoops>,
     ) -> Arc<Self> {
         Arc::new(HandOver {

@@ -24,7 +24,7 @@ use crate::fuse::inodes::searches::LookupUsersByDirectory;
 use crate::fuse::inodes::unfinished::UnfinishedPuts;
 use crate::percent::{decode, encode};
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::service::stand_in::StandInTransfer;
 use crate::store::values::tree::KeyTree;
 use crate::store::{NodeId, ROOT};
@@ -84,9 +84,9 @@ tables!(InheritedDirectoryStates { by_position, adopted, unwritten });
 
 /// The inode numbers of earlier daemons, and the nodes that they stand for now.
 pub(in crate::fuse) struct InheritedInodes {
-    stand_in_state: Arc<StandInTransfer>,
+    stand_in: Arc<StandInTransfer>,
     tree: Arc<KeyTree>,
-    removing: Arc<Removing>,
+    remover: Arc<Remover>,
     records: Arc<Records>,
     top: NodeId,
     pub(super) places: JournalDirectoryIndex,
@@ -112,7 +112,7 @@ pub(in crate::fuse) struct InheritedInodes {
 
 tables!(InheritedInodes {
     places, states, files, missing_files, undecided_moves, vacated, refused_opens
-} except { stand_in_state, tree, removing, records, searches, puts, open_files });
+} except { stand_in, tree, remover, records, searches, puts, open_files });
 
 /// The node that now stands at `place`, which is a parent's inode number and an encoded name.
 fn find_node_by_parent_and_name(
@@ -166,9 +166,9 @@ impl InheritedInodes {
         let by_position: Vec<InheritedDirectoryState> = (0..places.end()).map(first_state).collect();
         let pending = by_position.iter().filter(|state| **state == InheritedDirectoryState::Pending).count();
         let mut known = InheritedInodes {
-            stand_in_state: Arc::clone(&store.stand_in_state),
+            stand_in: Arc::clone(&store.stand_in),
             tree: Arc::clone(&store.tree),
-            removing: Arc::clone(&store.removing),
+            remover: Arc::clone(&store.remover),
             records: Arc::clone(&store.records),
 
             top,
@@ -231,11 +231,11 @@ impl InheritedInodes {
                 &self.places,
                 self.places.parent_and_name(self.places.find_by_inode_number(number)?),
             )?;
-            path.iter().try_fold(self.top, |dir, name| self.stand_in_state.child_even_if_hidden(dir, name))
+            path.iter().try_fold(self.top, |dir, name| self.stand_in.child_even_if_hidden(dir, name))
         };
         let mut closed = HashSet::new();
         for (number, user) in searches.iter() {
-            if stored(number).is_some_and(|dir| !self.stand_in_state.may_search(user, dir)) {
+            if stored(number).is_some_and(|dir| !self.stand_in.may_search(user, dir)) {
                 closed.insert(number);
             }
         }
@@ -310,12 +310,12 @@ impl InheritedInodes {
             return InheritedDirectoryState::Adopted(id);
         }
         let missing = match &self.make_missing {
-            _ if self.removing.will_restore_directories_at(parent) => InheritedDirectoryState::Pending,
+            _ if self.remover.will_restore_directories_at(parent) => InheritedDirectoryState::Pending,
             Some(MissingDirectoryCreator(make))
                 if parent == self.top || self.tree.is_visible_or_staged_in_directory(parent) =>
             {
                 if cause == InheritedDirLookupPurpose::Use {
-                    make(&self.stand_in_state, parent, &name);
+                    make(&self.stand_in, parent, &name);
                 }
                 InheritedDirectoryState::Pending
             }

@@ -146,7 +146,7 @@ impl InodeNumberMap {
     /// Invalidates the earlier daemons' numbers of unresolved directories that a removal has deleted from these tenants.
     pub(super) fn invalidate_earlier_daemons_removed_dirs(&self, tenants: impl Iterator<Item = NodeId>) {
         if self.inherited.has_unresolved_directories() {
-            let emptied = tenants.filter(|dir| !self.store.removing.will_restore_directories_at(*dir));
+            let emptied = tenants.filter(|dir| !self.store.remover.will_restore_directories_at(*dir));
             let numbers: HashSet<u64> = emptied.map(|dir| self.number(dir).0).collect();
             self.inherited.invalidate_unresolved_children(|parent| numbers.contains(&parent));
         }

@@ -20,7 +20,7 @@ pub(crate) enum VirtualFile {
     ByKey = 5,
     Fleet = 6,
     Events = 7,
-    /// The socket on which a client receives descriptors (`loads/channels.rs`). Its `scope` only tells sockets apart.
+    /// The socket on which a client receives descriptors (`lender/channels.rs`). Its `scope` only tells sockets apart.
     Socket = 8,
 }
 

@@ -43,10 +43,10 @@ use crate::store::{NodeId, ROOT};
 pub(in crate::fuse) fn register_removal_callbacks(cache: &Arc<KernelCache>) {
     let accepted = Arc::downgrade(cache);
     let opened = Arc::downgrade(cache);
-    cache.store.removing.set_scope_reopened_callback(Arc::new(move || {
+    cache.store.remover.set_scope_reopened_callback(Arc::new(move || {
         opened.upgrade().iter().for_each(|cache| cache.await_invalidations_left_by_removals())
     }));
-    cache.store.removing.set_removal_accepted_callback(Arc::new(move || {
+    cache.store.remover.set_removal_accepted_callback(Arc::new(move || {
         accepted.upgrade().is_none_or(|cache| cache.invalidate_all_entries_by_epoch())
     }));
 }
@@ -62,7 +62,7 @@ impl KernelCache {
         let listed: Vec<NodeId> = self.listed.lock().iter().map(|(dir, _)| *dir).collect();
         listed.into_iter().filter(|dir| is_closed(*dir)).for_each(|dir| self.invalidate_listing(dir));
         let covers_mount = match self.inodes.mount_root_node() {
-            ROOT => self.store.removing.scope_state(&Scope::Global).is_some(),
+            ROOT => self.store.remover.scope_state(&Scope::Global).is_some(),
             tenant => is_closed(tenant),
         };
         covers_mount

@@ -80,7 +80,7 @@ use crate::os::kernel::{self, FuseKernelFeature};
 use crate::os::{file_locks, notify};
 use crate::store::NodeId;
 use crate::store::Store;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::sync::Mutex;
 use crate::tables::SplitMap;
 use crate::workers::pool::Job;
@@ -480,7 +480,7 @@ mod tests {
         let (_dir, fs) = quiet();
         let awaited = listen(&fs.shared.cache.awaited);
         let unawaited = listen(&fs.shared.cache.unawaited);
-        fs.store.removing.accept_removal(&Removal {
+        fs.store.remover.accept_removal(&Removal {
             scope: Scope::Global,
             generation: Generation(1),
             mode: Mode::Physical,
@@ -541,7 +541,7 @@ mod tests {
         let link = fs.store.namespace.make_symlink(top, b"l", b"d", owner).unwrap();
         [dir, link].iter().for_each(|id| fs.store.tree.add_reference(*id).unwrap());
         fs.store
-            .removing
+            .remover
             .remove(&Removal { scope: Scope::Global, generation: Generation(1), mode: Mode::Physical })
             .unwrap();
         let (unlock, ran) = fall_behind(&fs.shared.cache, 100);

@@ -69,7 +69,7 @@ use crate::fuse::attributes::setattr::convert_fuse_time;
 use crate::fuse::attributes::xattr::classify_xattr_name;
 use crate::fuse::caller::Caller;
 use crate::fuse::cut_off::CAPABILITY_XATTR;
-use crate::fuse::loads::RecordLender;
+use crate::fuse::lender::Lender;
 use crate::fuse::namespace::DirectoryEditor;
 use crate::fuse::namespace::dirs::EntryKindToCreate;
 use crate::fuse::open_files::mapped_pages::WriteDataOrigin;
@@ -881,7 +881,7 @@ impl Filesystem for Dispatcher {
         };
         let asked = match cmd {
             link_ioctl::LINK => RequestKind::LinkBatch,
-            retain_ioctl::TIMED_PIN_IOCTL_OPCODE => RequestKind::RetainBatch,
+            retain_ioctl::RETAIN_OPCODE => RequestKind::RetainBatch,
             LOOK_UP | find_ioctl::FIND_KEYS_IOCTL => RequestKind::LookupBatch,
             _ => RequestKind::Ioctl,
         };
@@ -907,9 +907,7 @@ impl Filesystem for Dispatcher {
                     move |resolver| resolver.serve_find_keys_ioctl(who, v, &argument),
                 );
             }
-            NodeOrVirtualInode::Virtual(v)
-                if v.is_control() && cmd == retain_ioctl::TIMED_PIN_IOCTL_OPCODE =>
-            {
+            NodeOrVirtualInode::Virtual(v) if v.is_control() && cmd == retain_ioctl::RETAIN_OPCODE => {
                 if !fs.virtual_files.is_open_for_writing(fh) {
                     return reply.error(Errno::EBADF);
                 }
@@ -920,7 +918,7 @@ impl Filesystem for Dispatcher {
                     &fs.attribute_editor,
                     PoolJobKind::Change,
                     reply,
-                    move |editor| editor.serve_timed_pin_ioctl(who, v, &argument),
+                    move |editor| editor.serve_retain_ioctl(who, v, &argument),
                 );
             }
             NodeOrVirtualInode::Node(_) if cmd == link_ioctl::LINK => {
@@ -943,9 +941,8 @@ impl Filesystem for Dispatcher {
             NodeOrVirtualInode::Node(_) if cmd == LOOK_UP => {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
-                let run = move |lender: &Arc<RecordLender>, _: &_| {
-                    lender.serve_batch_lookup_ioctl(who, ino, &argument)
-                };
+                let run =
+                    move |lender: &Arc<Lender>, _: &_| lender.serve_batch_lookup_ioctl(who, ino, &argument);
                 let scheduler = Arc::clone(&fs.scheduler);
                 let lender = Arc::clone(&fs.lender);
                 fs.publisher.run_after_closed_values(ino, move || {

@@ -18,7 +18,7 @@ use crate::fuse::hand_over::HandOver;
 use crate::fuse::identify::IdmappedMountSupport;
 use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
-use crate::fuse::loads::RecordLender;
+use crate::fuse::lender::Lender;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::namespace::DirectoryEditor;
 use crate::fuse::node_view::NodeView;
@@ -28,7 +28,7 @@ use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::report_disk_errors_to;
 use crate::fuse::resolver::NameResolver;
 use crate::fuse::retry::locked_dirs::DirectoryLockRetryTracker;
-use crate::fuse::retry::tickets::EstaleRetryTracker;
+use crate::fuse::retry::tickets::Tickets;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::shared::Shared;
 use crate::fuse::stand_in::StandInRequestFilter;
@@ -49,13 +49,13 @@ pub(in crate::fuse) struct Fs {
     pub(crate) resolver: Arc<NameResolver>,
     pub(crate) directory_editor: Arc<DirectoryEditor>,
     pub(crate) attribute_editor: Arc<AttributeEditor>,
-    pub(crate) lender: Arc<RecordLender>,
+    pub(crate) lender: Arc<Lender>,
     pub(crate) revoker: Arc<DescriptorRevoker>,
     pub(crate) virtual_files: Arc<VirtualFiles>,
     pub(crate) closer: Arc<FileCloser>,
     pub(crate) io: Arc<FileIo>,
     pub(crate) scheduler: Arc<RequestScheduler>,
-    pub(crate) tickets: Arc<EstaleRetryTracker>,
+    pub(crate) tickets: Arc<Tickets>,
     pub(crate) publisher: Arc<ValuePublisher>,
     pub(crate) access: Arc<AccessControl>,
     pub(crate) view: Arc<NodeView>,
@@ -103,13 +103,13 @@ impl Fs {
         let view = NodeView::new(&store, &shared, &lookups);
         let access = AccessControl::new(&store, &shared, &view);
         let publisher = ValuePublisher::new(&store, &shared);
-        let tickets = EstaleRetryTracker::new(&shared, &lookups, &view, &publisher);
+        let tickets = Tickets::new(&shared, &lookups, &view, &publisher);
         let scheduler = RequestScheduler::new(&store, &shared, &view, &publisher, &tickets);
         let io = FileIo::new(&store, &shared, &view, &publisher, &scheduler);
         let closer = FileCloser::new(&store, &shared, &publisher, &scheduler);
         let virtual_files = VirtualFiles::new(&store, &shared, &removals, &view, &access);
         let revoker = DescriptorRevoker::new(&store, &shared, &lookups, &view);
-        let lender = RecordLender::new(&store, &shared, &view, &access, &scheduler, &virtual_files, &revoker);
+        let lender = Lender::new(&store, &shared, &view, &access, &scheduler, &virtual_files, &revoker);
         let attribute_editor =
             AttributeEditor::new(&store, &shared, &view, &access, &tickets, &scheduler, &virtual_files);
         let directory_editor = DirectoryEditor::new(&store, &shared, &view, &access, &publisher, &scheduler);

@@ -18,7 +18,7 @@ use crate::fuse::writes::table::WriteTable;
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::os::process::{self, ExitWatch, Process};
 use crate::os::{self, Attr, Timespec, calling_thread};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::open_writes::StagedState;
 use crate::store::{NodeId, Staged, StreamingChecksum};
 use crate::sync::Mutex;
@@ -95,7 +95,7 @@ impl PendingWriteTable {
             integrity: Arc::clone(staged.state()),
             file: ValueFile::staged(Arc::clone(staged.file())),
             node: staged.node(),
-            tenant_epoch: Arc::clone(staged.home()),
+            tenant_epoch: Arc::clone(staged.tenant_epoch()),
             begun: Timespec::now(),
             checksum: staged.passing().cloned(),
             staged: Mutex::new(staged),

@@ -30,11 +30,11 @@ use crate::os::descriptor_shares::{FileOpenerIdentity, OpenFileCounts};
 use crate::os::{self, process};
 use crate::store::NodeId;
 use crate::store::base::disk::checksum::ChecksumBeforeEdit;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::open_nodes::OpenGuard;
 use crate::store::base::open_writes::StagedState;
 use crate::store::records::Records;
-use crate::store::values::survivors::InheritedOpenFileTracker;
+use crate::store::values::survivors::Survivors;
 use crate::store::values::survivors::descriptors::OpenFile;
 use crate::sync::Mutex;
 
@@ -401,7 +401,7 @@ impl OpenFileTable {
     /// The allocated bytes of unlinked files that are still open, of one tenant or of all. Their last close frees them.
     pub(crate) fn bytes_of_open_unlinked_files(
         &self,
-        survivors: &InheritedOpenFileTracker,
+        survivors: &Survivors,
         records: &Records,
         tenant: Option<&Tenant>,
     ) -> u64 {

@@ -41,7 +41,7 @@ use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
 use crate::fuse::writes::{EntryName, OpenFileFlags, rules};
 use crate::key::is_temporary_name;
 use crate::os::backing::BackingFileRegistrar;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::space::allocator::growth::StagedGrowth;
 use crate::store::{NodeId, Staged};
 
@@ -252,7 +252,7 @@ impl FileOpener {
         };
         let may_outgrow = |id| {
             self.store
-                .capacity
+                .allocator
                 .require_edited_size_within_quota(id, attr.size.saturating_add(ROOM_FOR_UNSEEN_WRITES_BYTES))
                 .is_err()
         };
@@ -348,7 +348,7 @@ impl FileOpener {
             // O_DSYNC writes must reach the daemon: their sync publishes the value, and is noted in its record.
             || flags.has(libc::O_DSYNC)
             // In a tenant that never evicts, a write that exceeds the quota must be refused before it happens.
-            || self.store.capacity.must_reserve_before_growth(open.node)
+            || self.store.allocator.must_reserve_before_growth(open.node)
             // The same holds for a write that would cost a value its pin.
             || self.store.records.is_pinned(open.node)
     }

@@ -25,7 +25,7 @@ use crate::fuse::closer::FileCloser;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::publisher::ValuePublisher;
-use crate::fuse::retry::tickets::EstaleRetryTracker;
+use crate::fuse::retry::tickets::Tickets;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::shared::Shared;
@@ -50,7 +50,7 @@ pub(super) struct FileOpener {
     virtual_files: Arc<VirtualFiles>,
     closer: Arc<FileCloser>,
     scheduler: Arc<RequestScheduler>,
-    tickets: Arc<EstaleRetryTracker>,
+    tickets: Arc<Tickets>,
     publisher: Arc<ValuePublisher>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
@@ -76,7 +76,7 @@ impl FileOpener {
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
         publisher: &Arc<ValuePublisher>,
-        tickets: &Arc<EstaleRetryTracker>,
+        tickets: &Arc<Tickets>,
         scheduler: &Arc<RequestScheduler>,
         closer: &Arc<FileCloser>,
         virtual_files: &Arc<VirtualFiles>,

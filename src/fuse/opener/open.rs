@@ -334,7 +334,7 @@ impl FileOpener {
         // The overwrite may be published by now. O_TRUNC must still empty it, so join first and then truncate.
         writing.add_joining_handle(op.who, op.flags.without_truncation())?;
         if op.flags.truncates() {
-            let emptied = self.store.capacity.truncate_and_adjust_space_grant(
+            let emptied = self.store.allocator.truncate_and_adjust_space_grant(
                 writing.node,
                 writing.file.file_after_write_blocking(),
                 0,
@@ -478,7 +478,7 @@ impl FileOpener {
                 self.store.editor.truncate_in_place(id, &file, 0)?;
             }
             // A memory map can fill the file's holes unseen by the daemon, so reserve their space now.
-            self.store.capacity.grant_space_up_to_offset(id, &file, 0)?;
+            self.store.allocator.grant_space_up_to_offset(id, &file, 0)?;
             set_id::clear_set_id_bits(who, &file)?;
             self.shared.opens.check_descriptor_limit(who, &file)?;
             let open = self.count_inode_open(op, id, &file, None, !self.store.reader.keeps_checksums())?;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
 use crate::fuse::cut_off::DescriptorRevoker;
-use crate::fuse::loads::RecordLender;
+use crate::fuse::lender::Lender;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::retry::tickets::EstaleRetryTracker;
+use crate::fuse::retry::tickets::Tickets;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::shared::Shared;
@@ -22,11 +22,11 @@ use crate::store::Store;
 /// Serves the requests of a path walk, and listings.
 pub(super) struct NameResolver {
     is_stand_in: bool,
-    lender: Arc<RecordLender>,
+    lender: Arc<Lender>,
     revoker: Arc<DescriptorRevoker>,
     virtual_files: Arc<VirtualFiles>,
     scheduler: Arc<RequestScheduler>,
-    tickets: Arc<EstaleRetryTracker>,
+    tickets: Arc<Tickets>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
@@ -48,11 +48,11 @@ impl NameResolver {
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
-        tickets: &Arc<EstaleRetryTracker>,
+        tickets: &Arc<Tickets>,
         scheduler: &Arc<RequestScheduler>,
         virtual_files: &Arc<VirtualFiles>,
         revoker: &Arc<DescriptorRevoker>,
-        lender: &Arc<RecordLender>,
+        lender: &Arc<Lender>,
     ) -> Arc<Self> {
         Arc::new(NameResolver {
             is_stand_in: store.disk.is_stand_in_store(),

@@ -16,9 +16,9 @@ use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::OpenFileFlags;
 use crate::fuse::writes::rules::StagedFileVisibility;
-use crate::fuse::writes::ticket::{EstaleRetryTicket, RetryRouteToInode};
+use crate::fuse::writes::ticket::{RetryRouteToInode, Ticket};
 use crate::key::RecordKind;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::{self, NodeId};
 use crate::sync::Mutex;
 
@@ -27,15 +27,15 @@ pub(crate) const ESTALE_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The retries after ESTALE that the daemon expects from the kernel, by thread id.
 #[derive(Default)]
-pub(crate) struct EstaleRetryTable {
+pub(crate) struct RetryTable {
     threads: Mutex<HashMap<u32, ThreadEstaleRetry>>,
 }
 
-tables!(EstaleRetryTable { threads });
+tables!(RetryTable { threads });
 
 /// One thread's expected retry after ESTALE, and the files that are kept open for it.
 pub(crate) struct ThreadEstaleRetry {
-    pub(crate) ticket: EstaleRetryTicket,
+    pub(crate) ticket: Ticket,
     until: Instant,
     /// An overwrite that was opened on a new inode in advance. The retry's lookup leads the kernel to that inode.
     pub(crate) reserved: Option<OpenedFile>,
@@ -59,7 +59,7 @@ impl ValueKeptOpenForRetry {
     }
 }
 
-impl EstaleRetryTable {
+impl RetryTable {
     pub(crate) fn with_callers_retry<T>(
         &self,
         who: Caller,
@@ -118,7 +118,7 @@ impl EstaleRetryTable {
     pub(crate) fn insert(
         &self,
         tid: u32,
-        ticket: EstaleRetryTicket,
+        ticket: Ticket,
         reserved: Option<OpenedFile>,
     ) -> Option<OpenedFile> {
         let retry = ThreadEstaleRetry {

@@ -1,5 +1,5 @@
-//! `EstaleRetryTracker` issues and ends *retry tickets*, by which the daemon recognises a thread's retry after ESTALE. It
-//! owns their timer, and is the only component that adds or drops a ticket in `EstaleRetryTable`.
+//! `Tickets` issues and ends *retry tickets*, by which the daemon recognises a thread's retry after ESTALE. It
+//! owns their timer, and is the only component that adds or drops a ticket in `RetryTable`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,12 +14,12 @@ use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::retry::table::{ESTALE_RETRY_TIMEOUT, ValueKeptOpenForRetry};
 use crate::fuse::shared::Shared;
 use crate::fuse::writes::state::WriteAction;
-use crate::fuse::writes::ticket::{EstaleRetryTicket, RetriedCallKind, RetryRouteToInode};
+use crate::fuse::writes::ticket::{RetriedCallKind, RetryRouteToInode, Ticket};
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::store::{self, NodeId};
 
 /// Follows each system call that got ESTALE through the kernel's single retry.
-pub(in crate::fuse) struct EstaleRetryTracker {
+pub(in crate::fuse) struct Tickets {
     is_timer_set: AtomicBool,
     publisher: Arc<ValuePublisher>,
     view: Arc<NodeView>,
@@ -27,14 +27,14 @@ pub(in crate::fuse) struct EstaleRetryTracker {
     shared: Arc<Shared>,
 }
 
-impl EstaleRetryTracker {
+impl Tickets {
     pub(in crate::fuse) fn new(
         shared: &Arc<Shared>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         publisher: &Arc<ValuePublisher>,
     ) -> Arc<Self> {
-        Arc::new(EstaleRetryTracker {
+        Arc::new(Tickets {
             is_timer_set: AtomicBool::new(false),
             publisher: Arc::clone(publisher),
             view: Arc::clone(view),
@@ -119,7 +119,7 @@ impl EstaleRetryTracker {
     ) -> Error {
         self.register_expected_retry(
             who.tid,
-            EstaleRetryTicket::new(who.call, id, self.view.current_or_last_name(id)),
+            Ticket::new(who.call, id, self.view.current_or_last_name(id)),
             reserved,
         );
         Error::stale_inode()
@@ -130,18 +130,13 @@ impl EstaleRetryTracker {
         for (tid, flags) in &self.shared.inodes.inherited().refused_opens {
             self.register_expected_retry(
                 *tid,
-                EstaleRetryTicket::new(RetriedCallKind::Open(OpenFileFlags(*flags)), store::NOWHERE, None),
+                Ticket::new(RetriedCallKind::Open(OpenFileFlags(*flags)), store::NOWHERE, None),
                 None,
             );
         }
     }
 
-    fn register_expected_retry(
-        self: &Arc<Self>,
-        tid: u32,
-        ticket: EstaleRetryTicket,
-        reserved: Option<OpenedFile>,
-    ) {
+    fn register_expected_retry(self: &Arc<Self>, tid: u32, ticket: Ticket, reserved: Option<OpenedFile>) {
         self.undo_reserved_open(self.shared.retries.insert(tid, ticket, reserved));
         self.start_expiry_timer();
     }

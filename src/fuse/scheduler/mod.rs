@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use crate::fuse::node_view::NodeView;
 use crate::fuse::publisher::ValuePublisher;
-use crate::fuse::retry::tickets::EstaleRetryTracker;
+use crate::fuse::retry::tickets::Tickets;
 use crate::fuse::shared::Shared;
 use crate::store::Store;
 
 /// Runs a request after the closes, writes and removals that it must wait for.
 pub(super) struct RequestScheduler {
     is_stand_in: bool,
-    tickets: Arc<EstaleRetryTracker>,
+    tickets: Arc<Tickets>,
     publisher: Arc<ValuePublisher>,
     view: Arc<NodeView>,
     shared: Arc<Shared>,
@@ -30,7 +30,7 @@ impl RequestScheduler {
         shared: &Arc<Shared>,
         view: &Arc<NodeView>,
         publisher: &Arc<ValuePublisher>,
-        tickets: &Arc<EstaleRetryTracker>,
+        tickets: &Arc<Tickets>,
     ) -> Arc<Self> {
         Arc::new(RequestScheduler {
             is_stand_in: store.disk.is_stand_in_store(),

@@ -32,7 +32,7 @@ impl StandInRequestFilter {
             RequestTarget::Name(name) | RequestTarget::NewName(name, _) => name,
             RequestTarget::Inode(ino) if matches!(asked, Readdir) && subject == Directory => {
                 let dir = self.directory_of_keys(ino)?;
-                let key = self.store.stand_in_state.key_below(dir, b"").ok()?;
+                let key = self.store.stand_in.key_below(dir, b"").ok()?;
                 return Some(Claim { dir, keys: vec![key], absence: Absence::Listed });
             }
             RequestTarget::Inode(_) => return None,
@@ -57,8 +57,7 @@ impl StandInRequestFilter {
             NodeOrVirtualInode::Node(_) => name.name.to_vec(),
             NodeOrVirtualInode::Virtual(_) => percent::decode_file_name(&name.name)?,
         };
-        let key_of =
-            |path: &Vec<u8>| self.store.stand_in_state.key_below(dir, &[&first[..], path].concat()).ok();
+        let key_of = |path: &Vec<u8>| self.store.stand_in.key_below(dir, &[&first[..], path].concat()).ok();
         Some(Claim { dir, keys: paths.iter().filter_map(key_of).collect(), absence })
     }
 
@@ -72,21 +71,17 @@ impl StandInRequestFilter {
 
     /// Whether the store would not drop all that a claim is about. A disk error counts as a yes.
     pub(super) fn store_contradicts(&self, claim: &Claim) -> bool {
-        let keeps = |key| {
-            self.store.stand_in_state.store_keeps(claim.dir, key).unwrap_or_else(|e: Error| e.is_of_disk())
-        };
+        let keeps =
+            |key| self.store.stand_in.store_keeps(claim.dir, key).unwrap_or_else(|e: Error| e.is_of_disk());
         claim.keys.iter().any(keeps)
     }
 
     /// Makes a claim hold beyond the mount's end, where that is possible. This syncs a file.
     pub(super) fn make_durable(&self, claim: &Claim) -> Result<()> {
-        claim.keys.iter().try_for_each(|key| self.store.stand_in_state.supersede_stored_value(claim.dir, key))
+        claim.keys.iter().try_for_each(|key| self.store.stand_in.supersede_stored_value(claim.dir, key))
     }
 
     pub(super) fn note(&self, claim: &Claim) -> Result<()> {
-        claim
-            .keys
-            .iter()
-            .try_for_each(|key| self.store.stand_in_state.note_absent(claim.dir, key, claim.absence))
+        claim.keys.iter().try_for_each(|key| self.store.stand_in.note_absent(claim.dir, key, claim.absence))
     }
 }

@@ -73,10 +73,10 @@ impl StandInRequestFilter {
     ) -> bool {
         let Ok(entry) = self.access.resolve_name_to_change(who, name) else { return false };
         if self.store.disk.path_of_store_being_opened().is_none() {
-            return self.store.stand_in_state.drive_has_pin(entry.at.dir, &entry.at.name).unwrap_or(false);
+            return self.store.stand_in.drive_has_pin(entry.at.dir, &entry.at.name).unwrap_or(false);
         }
         self.store
-            .stand_in_state
+            .stand_in
             .real_store_may_forbid_replacing(entry.at.dir, &entry.at.name, kind, || who.credentials())
     }
 

@@ -51,7 +51,7 @@ impl StandInRequestFilter {
         let Ok(dir) = self.shared.inodes.node(name.parent) else { return };
         self.record_permitted_dir_search(who, dir);
         self.shared.inodes.resolve_inherited_directory_name(dir, &name.name);
-        if let Err(e) = self.store.stand_in_state.make_directory_if_in_real_store(dir, &name.name) {
+        if let Err(e) = self.store.stand_in.make_directory_if_in_real_store(dir, &name.name) {
             log::debug!("cannot give the stand-in a directory of the store: {e}");
         }
     }
@@ -66,7 +66,7 @@ impl StandInRequestFilter {
         let credentials = who.credentials();
         let user = UserAndGroups::of(&credentials);
         // Skip callers with a DAC capability, which the real store honours too. Any caller that the mode denies has it.
-        if !credentials.can_bypass_search_permission() && self.store.stand_in_state.may_search(&user, dir) {
+        if !credentials.can_bypass_search_permission() && self.store.stand_in.may_search(&user, dir) {
             self.shared.inodes.journal_lookup_by_user(dir, user);
         }
     }
@@ -111,7 +111,7 @@ impl StandInRequestFilter {
         let Some(tenant) = Tenant::new(&name.name).ok().filter(|_| is_missed) else { return Ok(()) };
         match calling_thread::path_walk(who.tid).purpose {
             PathWalkPurpose::MakeDirectory => Ok(()),
-            _ => self.store.stand_in_state.note_tenant_absent(&tenant),
+            _ => self.store.stand_in.note_tenant_absent(&tenant),
         }
     }
 
@@ -148,7 +148,7 @@ impl StandInRequestFilter {
     /// Returns whether the stand-in has the name now.
     fn copy_small_file(&self, name: &ParentInodeAndName) -> bool {
         let Ok(dir) = self.shared.inodes.node(name.parent) else { return false };
-        if let Err(e) = self.store.stand_in_state.copy_small_file_from_real_store(dir, &name.name) {
+        if let Err(e) = self.store.stand_in.copy_small_file_from_real_store(dir, &name.name) {
             log::debug!("cannot give the stand-in a small file of the store: {e}");
         }
         self.store.records.child(dir, &name.name).is_some()

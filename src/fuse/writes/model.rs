@@ -17,7 +17,7 @@ use super::state::{
     FlushFacts, LastCloseProgress, ReleaseFacts, SizeAndMtimeSample, TmpfileOrigin, TruncationTarget,
     WriteAction, WriteEvent, WritePhase, WriteState, WrittenInode,
 };
-use super::ticket::{EstaleRetryTicket, RetriedCallKind, RetryRouteToInode};
+use super::ticket::{RetriedCallKind, RetryRouteToInode, Ticket};
 use super::{EntryName, OpenFileFlags};
 use crate::os::process::{Failure, Process};
 use crate::store::NodeId;
@@ -214,7 +214,7 @@ struct Task {
     walk: Walk,
     is_retry: bool,
     file: Option<File>,
-    ticket: Option<EstaleRetryTicket>,
+    ticket: Option<Ticket>,
     reserved: Option<usize>,
     is_unstarted: bool,
     is_fork: bool,
@@ -506,8 +506,7 @@ impl Machine {
         inode: usize,
     ) -> Result<T, &'static str> {
         self.drop_ticket(who);
-        self.0.tasks[who].ticket =
-            Some(EstaleRetryTicket::new(call, id(inode), Some(name(self.0.nodes[inode].key))));
+        self.0.tasks[who].ticket = Some(Ticket::new(call, id(inode), Some(name(self.0.nodes[inode].key))));
         Err("ESTALE")
     }
 

@@ -54,7 +54,7 @@ enum RetryWalkProgress {
 
 /// Remembers a thread's request that was answered with ESTALE, in order to recognise the kernel's retry.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct EstaleRetryTicket {
+pub(crate) struct Ticket {
     pub(crate) call: RetriedCallKind,
     inode: NodeId,
     /// The last name of `inode`.
@@ -63,16 +63,10 @@ pub(crate) struct EstaleRetryTicket {
     walk: RetryWalkProgress,
 }
 
-impl EstaleRetryTicket {
-    pub(crate) fn new(call: RetriedCallKind, inode: NodeId, name: Option<EntryName>) -> EstaleRetryTicket {
+impl Ticket {
+    pub(crate) fn new(call: RetriedCallKind, inode: NodeId, name: Option<EntryName>) -> Ticket {
         // An earlier daemon's inode (`NOWHERE`) has no known name, so any path lookup may belong to the call's retry.
-        EstaleRetryTicket {
-            call,
-            inode,
-            name,
-            has_passed_name: inode == NOWHERE,
-            walk: RetryWalkProgress::NotStarted,
-        }
+        Ticket { call, inode, name, has_passed_name: inode == NOWHERE, walk: RetryWalkProgress::NotStarted }
     }
 
     /// Whether a request about `inode`, last called `name`, can be part of the retry.
@@ -182,7 +176,7 @@ mod tests {
             ),
             ("other flags", READ, vec![("a", None), ("a", Some(11))], new_a, RetryRouteToInode::First),
         ] {
-            let mut ticket = EstaleRetryTicket::new(refused, NodeId(10), Some(name("a")));
+            let mut ticket = Ticket::new(refused, NodeId(10), Some(name("a")));
             let survives = lookups.into_iter().all(|(at, found)| {
                 let is_covered = ticket.record_lookup(&name(at));
                 ticket.record_final_lookup_result(name(at), found.map(NodeId));

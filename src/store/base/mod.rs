@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use crate::config::StoreSettings;
 use crate::store::base::disk::Disk;
-use crate::store::base::disk::horizon::LastSyncTracker;
+use crate::store::base::disk::horizon::Horizon;
 use crate::store::base::index::check::CheckedIndexLock;
 use crate::store::base::open_writes::OpenWriteTable;
 use crate::store::base::report::errors::BackgroundErrorLog;
@@ -27,7 +27,7 @@ use crate::store::counters::Counters;
 /// The parts that every component reaches through its field `base`.
 pub(crate) struct Base {
     pub(crate) disk: Arc<Disk>,
-    pub(crate) horizon: LastSyncTracker,
+    pub(crate) horizon: Horizon,
     pub(crate) index: Arc<CheckedIndexLock>,
     pub(crate) writes: Arc<OpenWriteTable>,
     pub(crate) events: Arc<StoreEventChannels>,

@@ -322,7 +322,7 @@ impl ImportJob<'_> {
     fn parallel_walk_settings(&self) -> ParallelWalkSettings<'_> {
         ParallelWalkSettings::without_pausing_for_clients(
             limits::IMPORT_THREADS,
-            self.store.removing.stop_flag(),
+            self.store.remover.stop_flag(),
         )
         .at_full_speed()
         .with_max_threads(limits::IMPORT_THREADS)

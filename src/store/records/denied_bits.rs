@@ -33,7 +33,7 @@ impl Records {
         if bits & !known()? == 0 {
             return Ok(());
         }
-        let home = self.tenant_epoch_of(id)?;
+        let tenant_epoch = self.tenant_epoch_of(id)?;
         // Another thread may write other bits meanwhile, so write until the disk has all that the index has.
         let mut written = 0;
         loop {
@@ -42,8 +42,10 @@ impl Records {
                 return Ok(());
             }
             let text = format!("{wanted:02o}");
-            home.top.with(|top| os::xattr_set(top, DENIED_BITS_XATTR, text.as_bytes(), XattrMode::Set))?;
-            self.base.index.lock().change_tenant(home.number, |tenant| tenant.denied_bits |= wanted);
+            tenant_epoch
+                .top
+                .with(|top| os::xattr_set(top, DENIED_BITS_XATTR, text.as_bytes(), XattrMode::Set))?;
+            self.base.index.lock().change_tenant(tenant_epoch.number, |tenant| tenant.denied_bits |= wanted);
             written = wanted;
         }
     }

@@ -7,7 +7,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::os::{self, Attr, RenameHow, Timespec};
 use crate::store::base::disk::record_file::RecordPath;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::check::CheckedIndexLock;
 use crate::store::base::index::{Index, NodeId};
 

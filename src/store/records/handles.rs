@@ -18,7 +18,7 @@ use crate::at_once::require_waiting_allowed;
 use crate::error::Result;
 use crate::os::{self, Attr, FileHandle, Handles};
 use crate::store::base::disk::record_file::{RecordPath, RecordValidationResult, validate_record_file};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 use crate::store::base::index::node::FileChangeHash;
 

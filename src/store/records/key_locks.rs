@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::key::TenantNumber;
 use crate::key::{Digest, RecordKind};
 use crate::store::base::disk::record_file::RecordPath;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::sync::{Condvar, Mutex};
 
 /// What a lock covers within its tenant.

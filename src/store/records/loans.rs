@@ -5,7 +5,7 @@ use super::Records;
 use crate::key::{RecordKind, Tenant};
 use crate::store::base::index::loans::MaybeOpenDeletedRecord;
 use crate::store::base::index::{Index, NOWHERE, NodeId, ROOT};
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 
 impl Records {
     /// Checks up to `most` of the most recently deleted records, and counts the bytes of those that are still open.
@@ -14,7 +14,7 @@ impl Records {
     }
 
     /// Counts the bytes of deleted records that are still open, for one time slice. Returns `true` if time ran out first.
-    pub(in crate::store) fn account_open_deleted_records_in_slice(&self, turn: TimeSlice) -> bool {
+    pub(in crate::store) fn account_open_deleted_records_in_slice(&self, turn: Turn) -> bool {
         while self.probe_deleted_records_batch(1, false) {
             if turn.is_over() {
                 return true;
@@ -98,7 +98,7 @@ impl Records {
     ) -> Vec<(MaybeOpenDeletedRecord, Option<Tenant>, u64)> {
         let describe = |loan: MaybeOpenDeletedRecord| {
             let index = self.base.index.lock();
-            let tenant = index.tenant_of(loan.node).ok().map(|entry| entry.home.tenant.clone());
+            let tenant = index.tenant_of(loan.node).ok().map(|entry| entry.tenant_epoch.tenant.clone());
             let is_only_lent = index.open_count_of(loan.node) == 1;
             (loan, tenant, if is_only_lent { index.unlinked_bytes_of(loan.node) } else { 0 })
         };

@@ -9,7 +9,7 @@ use crate::key::{Key, MAX_KEY_BYTES, RecordKind, Tenant};
 use crate::os;
 use crate::scope::Scope;
 use crate::store::base::disk::record_file::RecordPath;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::{Index, NOWHERE, NodeId, ROOT};
 
 /// A linked node whose key is locked: neither its name nor its record moves until this is dropped.
@@ -45,7 +45,7 @@ impl Records {
     ) -> Result<(Arc<TenantEpoch>, RecordPath)> {
         let index = self.base.index.lock();
         let kind = index.linked(id)?.kind;
-        let tenant_epoch = Arc::clone(&index.tenant_of(id)?.home);
+        let tenant_epoch = Arc::clone(&index.tenant_of(id)?.tenant_epoch);
         let key = index.key_of(id.slot())?;
         drop(index);
         let place = RecordPath::new(&tenant_epoch, key, kind);
@@ -89,7 +89,7 @@ impl Records {
     /// Fails if `name` in `parent` would make a key that is too long for a record.
     pub(in crate::store) fn refuse_long_key(&self, index: &Index, parent: NodeId, name: &[u8]) -> Result<()> {
         let bytes = index.key_bytes(parent.slot(), name);
-        let longest = self.base.disk.max_key_bytes(&index.tenant_of(parent)?.home.tenant);
+        let longest = self.base.disk.max_key_bytes(&index.tenant_of(parent)?.tenant_epoch.tenant);
         if bytes <= longest {
             return Ok(());
         }
@@ -102,12 +102,20 @@ impl Records {
         if let Scope::Tenant(tenant) = scope {
             return self.tenant_epoch(tenant).into_iter().collect();
         }
-        self.base.index.lock().tenants().iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect()
+        self.base
+            .index
+            .lock()
+            .tenants()
+            .iter()
+            .filter(|t| t.live)
+            .map(|t| Arc::clone(&t.tenant_epoch))
+            .collect()
     }
 
     /// Returns whether the record at `place` was synced by a program, so that a power loss must leave its key a value.
-    pub(in crate::store) fn is_synced(&self, home: &TenantEpoch, place: &RecordPath) -> Result<bool> {
-        let file = home.dir.open_file(place.current_location_during_rename(home).path(), false)?;
+    pub(in crate::store) fn is_synced(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<bool> {
+        let file =
+            tenant_epoch.dir.open_file(place.current_location_during_rename(tenant_epoch).path(), false)?;
         file.map_or(Ok(false), |file| self.base.horizon.was_synced_by_program(&file))
     }
 
@@ -132,7 +140,7 @@ impl Records {
         let tenant_epoch = self.tenant_epoch(tenant)?;
         let index = self.base.index.lock();
         let entry = index.tenant(tenant_epoch.number);
-        let pathless = index.entry(entry.unspelled.slot(), key.as_bytes());
+        let pathless = index.entry(entry.pathless.slot(), key.as_bytes());
         Ok(pathless.or_else(|| index.entry_at_path(entry.node, key)))
     }
 
@@ -141,7 +149,7 @@ impl Records {
         let index = self.base.index.lock();
         let Some(tenant) = index.try_tenant(tenant_epoch.number) else { return NOWHERE };
         let at_path = index.entry_at_path(tenant.node, &place.key);
-        let found = [at_path, index.entry(tenant.unspelled.slot(), place.key.as_bytes())];
+        let found = [at_path, index.entry(tenant.pathless.slot(), place.key.as_bytes())];
         let is_it = |id: &NodeId| index.at(id.slot()).kind == place.kind;
         found.into_iter().flatten().find(is_it).unwrap_or(NOWHERE)
     }
@@ -151,13 +159,13 @@ impl Records {
         let index = self.base.index.lock();
         let node = index.child(ROOT, tenant.as_str().as_bytes());
         let node = node.ok_or_else(|| unknown_tenant_error(tenant))?;
-        Ok(Arc::clone(&index.tenant_of(node)?.home))
+        Ok(Arc::clone(&index.tenant_of(node)?.tenant_epoch))
     }
 
     /// The current epoch of the tenant that a node belongs to.
     pub(crate) fn tenant_epoch_of(&self, id: NodeId) -> Result<Arc<TenantEpoch>> {
         let index = self.base.index.lock();
-        Ok(Arc::clone(&index.tenant_of(id)?.home))
+        Ok(Arc::clone(&index.tenant_of(id)?.tenant_epoch))
     }
 
     /// Returns whether a linked value is served from the attached legacy directory, and not from a record of the store.

@@ -10,7 +10,7 @@ use crate::key::{RecordKind, is_temporary_name};
 use crate::os::{self, Attr};
 use crate::store::base::disk::record_file::{RecordLookup, RecordPath, key_not_found_error};
 use crate::store::base::disk::user_attributes::copy_attributes;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 
 /// A change of a node's key, with the paths of its record before and after.

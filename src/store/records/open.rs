@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::os::Attr;
 use crate::store::base::disk::record_file::{RecordLookup, RecordPath, is_obstructed_path_error, judge};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 
 /// A value that was opened to be read.
 #[derive(Debug)]

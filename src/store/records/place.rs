@@ -10,7 +10,7 @@ use crate::os::{Attr, Dir, RenameHow, Timespec};
 use crate::store::base::disk::AppliedDiskChange;
 use crate::store::base::disk::open_shards::ShardId;
 use crate::store::base::disk::record_file::{RecordLookup, RecordPath, judge};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 use crate::store::base::index::node::FileChangeHash;
 

@@ -8,7 +8,7 @@ use crate::format::layout;
 use crate::key::Digest;
 use crate::os::{self, Dir, RenameHow, XattrMode};
 use crate::store::base::disk::record_file::{RecordPath, WRONG_DIGEST_REASON};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 
 /// The attribute that is set on a quarantined record to name the tenant that it belonged to.
 pub(in crate::store) const OWNING_TENANT_XATTR: &str = "user.fencefs.owner";

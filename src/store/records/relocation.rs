@@ -6,8 +6,8 @@ use super::moves::{KeyChange, RecordMoveOutcome};
 use crate::error::Result;
 use crate::key::{Key, RecordKind};
 use crate::store::base::disk::record_file::{RecordLookup, RecordPath};
-use crate::store::base::epoch::home::TenantEpoch;
 use crate::store::base::epoch::relocation::{ObsoleteRecordAtRenameTarget, UnmovedRecordLocation};
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 
 impl Records {

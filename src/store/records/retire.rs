@@ -15,7 +15,7 @@ use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::os::Timespec;
 use crate::store::base::disk::AppliedDiskChange;
 use crate::store::base::disk::ended::ATTACHED_INODE;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 use crate::store::base::index::check::CheckedIndexLock;
 use crate::store::base::report::errors::BackgroundErrorLog;
@@ -157,12 +157,12 @@ impl Records {
     ) -> Result<()> {
         let Some(attached) = self.attached_legacy_dir() else { return Ok(()) };
         attached.carry_out_deferred_deletion(&tenant_epoch.tenant, key)?;
-        if !self.base.index.lock().has_outdated_legacy_files(tenant_epoch.number, key) {
+        if !self.base.index.lock().has_shadow(tenant_epoch.number, key) {
             return Ok(());
         }
         step!("retire.begin");
         self.unlink_legacy_files_of_key(&tenant_epoch.tenant, key)?;
-        self.base.index.lock().forget_outdated_legacy_files(tenant_epoch.number, key);
+        self.base.index.lock().forget_shadow(tenant_epoch.number, key);
         Ok(())
     }
 

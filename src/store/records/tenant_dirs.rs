@@ -6,7 +6,7 @@ use super::top_mode::set_root_or_tenant_dir_mode;
 use crate::error::Result;
 use crate::os::Dir;
 use crate::scope::Scope;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 
 impl Records {
     /// Opens the directory of a tenant. If another program has deleted the directory, recreates it durably with its

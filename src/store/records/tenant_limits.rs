@@ -165,7 +165,7 @@ fn read_limit_xattr<T: FromStr>(top: &Dir, tenant: &Tenant, name: &str, what: &s
 impl Index {
     /// The sum of the bytes that are guaranteed to tenants, except tenant `number`.
     pub(in crate::store) fn guaranteed_bytes_except(&self, number: Option<TenantNumber>) -> u64 {
-        let others = self.tenants().iter().filter(|t| t.live && Some(t.home.number) != number);
+        let others = self.tenants().iter().filter(|t| t.live && Some(t.number()) != number);
         others.map(TenantEntry::guaranteed_bytes).fold(0, u64::saturating_add)
     }
 }

@@ -6,14 +6,14 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::Removing;
+use super::Remover;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::Pending;
 use crate::scope::{Mode, Scope};
 use crate::store::mooncake::entry::{Rejected, TreeEntry};
 
-impl Removing {
+impl Remover {
     /// Fails if the attached legacy directory has an entry of unknown ownership, which might belong to `tenant`.
     pub(super) fn require_known_legacy_owners(&self, tenant: &Tenant) -> Result<()> {
         let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
@@ -43,7 +43,7 @@ impl Removing {
     pub(super) fn delete_legacy_values_of_scope(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
         let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
         for tenant_epoch in self.records.tenant_epochs_in(scope) {
-            let _shadows = self.base.index.lock().hide_outdated_legacy_files(tenant_epoch.number);
+            let _shadows = self.base.index.lock().hide_shadows(tenant_epoch.number);
         }
         let visit = |entry| {
             let found = attached.valid_legacy_file_of(entry)?.filter(|f| scope.includes_tenant(&f.tenant));

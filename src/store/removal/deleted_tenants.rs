@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Removing;
+use super::Remover;
 use crate::config::limits;
 use crate::error::Result;
 use crate::format::layout;
@@ -22,7 +22,7 @@ pub(crate) enum MinimumEpochAuthority {
     Another,
 }
 
-impl Removing {
+impl Remover {
     /// Drops deleted tenants from the ledger, except the newest ones or those that the minimum epoch does not cover yet.
     pub(crate) fn drop_ledger_rows_of_deleted_tenants(&self, owner: MinimumEpochAuthority) -> Result<()> {
         let storage = &self.base.root.storage;

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::Removing;
+use super::Remover;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::{Digest, Tenant};
@@ -43,7 +43,7 @@ fn owner_of_quarantined(file: &File) -> Option<Tenant> {
     record_of(file).map(|record| record.tenant).or_else(noted)
 }
 
-impl Removing {
+impl Remover {
     fn list_quarantine(&self) -> Result<Vec<QuarantineEntry>> {
         let mut found = Vec::new();
         for entry in self.base.disk.quarantine().entries()? {

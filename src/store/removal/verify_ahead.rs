@@ -1,11 +1,11 @@
 //! Proves the ownership of idle tenants' records in advance, so that their removal is accepted quickly
 //! however many keys they have.
 
-use super::Removing;
+use super::Remover;
 use super::ownership::{EpochDir, Visitor};
 use crate::os::Dir;
 use crate::store::base::epoch::evidence::OwnershipChecksums;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 
 /// A visitor that only updates the checksums over a tenant's proven records, and changes nothing on disk.
 struct OwnershipChecksumUpdater<'a>(&'a OwnershipChecksums);
@@ -16,7 +16,7 @@ impl Visitor for OwnershipChecksumUpdater<'_> {
     }
 }
 
-impl Removing {
+impl Remover {
     /// Updates the checksums over a tenant's proven records, from the shards that have changed since they were last listed.
     pub(in crate::store) fn refresh_ownership_checksums(&self, tenant_epoch: &TenantEpoch) {
         let walkers = self.parallel_walk_settings().with_max_threads(1);

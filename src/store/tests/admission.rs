@@ -54,7 +54,7 @@ fn a_grant_is_in_the_way_after_its_tenant_has_begun_to_evict() {
     bench.set_tenant_quota(&tenant("default"), Some(100 * KIB)).unwrap();
     set_evict(TenantEviction::Never);
     let open = stage(&bench, default_dir(&bench), b"open", b"").unwrap();
-    bench.capacity.grant_space_up_to_offset(open.node(), open.file(), 56 * KIB).unwrap();
+    bench.allocator.grant_space_up_to_offset(open.node(), open.file(), 56 * KIB).unwrap();
     set_evict(TenantEviction::Auto);
     assert_room(&bench, 40, Kind::TenantQuota);
 }
@@ -174,7 +174,7 @@ fn a_put_outlasts_an_earlier_one_that_fails() {
         key: true,
         is_content: true,
     };
-    let _never_published = bench.capacity.reserve(&tenant_epoch, needs, None).unwrap();
+    let _never_published = bench.allocator.reserve(&tenant_epoch, needs, None).unwrap();
     let pauses = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&pauses);
     // Stall the large put in its first pause until the small put has paused twice, so the small put's timeout starts first.

@@ -341,7 +341,7 @@ fn odd_entries_are_left_alone_and_counted() {
     assert_eq!(files(dir.path()), before);
     assert_eq!(get_of(&bench, "a", b"other"), None);
     assert_eq!(get_of(&bench, "a", b"another"), None);
-    let refused = bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap_err();
+    let refused = bench.remover.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap_err();
     assert_eq!(refused.kind(), Kind::UnprovenOwnership);
     assert!(refused.to_string().contains(FSDIR), "{refused}");
     assert_eq!(files(dir.path()), before);
@@ -353,13 +353,13 @@ fn a_name_that_is_no_tenant_is_mapped_or_left_alone() {
     dir.record(Layout::Legacy, b"team:1\0k", b"mapped");
     let mut bench = Bench::new(attaching(dir.path(), &[]));
     assert_eq!((status(&bench).records, status(&bench).rejected), (3, 1));
-    let refused = bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap_err();
+    let refused = bench.remover.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap_err();
     assert_eq!(refused.kind(), Kind::UnprovenOwnership);
     bench.settings = attaching(dir.path(), &["team:1=team-1"]);
     bench.reopen();
     assert_eq!(get_of(&bench, "team-1", b"k").unwrap(), b"mapped");
     assert_eq!(status(&bench).rejected, 0);
-    bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap();
+    bench.remover.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap();
     // Migration uses the mapped tenant, both for the new record and to delete the legacy file.
     bench.mover.copy_mooncake_value_into_store(id_of(&bench, "team-1", b"k")).unwrap();
     assert_eq!(files(dir.path()).len(), 3);
@@ -369,9 +369,9 @@ fn a_name_that_is_no_tenant_is_mapped_or_left_alone() {
 /// Runs a whole removal: proves that the files are the tenants' own, removes them, and lets the tenants write again.
 #[track_caller]
 pub(super) fn remove(store: &Arc<Store>, removal: &Pending) {
-    store.removing.prove_scope_ownership(&removal.scope).unwrap();
-    store.removing.remove(removal).unwrap();
-    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+    store.remover.prove_scope_ownership(&removal.scope).unwrap();
+    store.remover.remove(removal).unwrap();
+    store.remover.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 #[test]
@@ -393,7 +393,7 @@ fn a_tenants_removal_takes_its_legacy_files_and_no_others() {
             assert_eq!(get_of(&bench, "tenantB", b"only-b").unwrap(), b"B-data");
             assert_eq!(files(&at).len(), 2);
             assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
-            bench.removing.empty_trash().unwrap();
+            bench.remover.empty_trash().unwrap();
             sound_with(&bench, &files(&at));
             bench.reopen();
         }
@@ -432,8 +432,8 @@ fn a_pending_removal_is_not_recovered_and_takes_the_files_afterwards() {
     assert_eq!((status_of(&store, "a").1, status_of(&store, "a").2), ("removing", 2));
     assert_eq!(status_of(&store, "a").3, bytes);
     sound_with(&store, &files(dir.path()));
-    store.removing.remove(&removal).unwrap();
-    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+    store.remover.remove(&removal).unwrap();
+    store.remover.open_scope(&removal.scope, removal.generation).unwrap();
     assert_eq!(files(dir.path()).len(), 1);
     assert_eq!(get_of(&store, "b", b"one").unwrap(), b"of b");
     sound_with(&store, &files(dir.path()));
@@ -552,7 +552,7 @@ fn eviction_takes_legacy_values_in_order() {
             assert!(files(dir.path()).is_empty());
         }
         let (used, _, _) = bench.quotas.usage(None);
-        bench.evicting.evict_down_to(used - 1);
+        bench.evictor.evict_down_to(used - 1);
         assert_eq!(get(&bench, &order[0]), None, "first in, first out");
         assert!(order[1..].iter().all(|name| get(&bench, name).is_some()));
         sound_with(&bench, &files(dir.path()));
@@ -567,12 +567,12 @@ fn nothing_of_a_running_transaction_is_evicted() {
     let bench = Bench::new(attaching(dir.path(), &[]));
     let id = id_of(&bench, "a", b"one");
     let running = bench.records.protect_from_eviction(Some(id));
-    bench.evicting.evict_to_percent(1);
-    bench.evicting.evict_down_to(0);
+    bench.evictor.evict_to_percent(1);
+    bench.evictor.evict_down_to(0);
     assert_eq!(get_of(&bench, "a", b"one").unwrap(), b"first");
     assert_eq!(bench.quotas.usage(None).1, 1);
     drop(running);
-    bench.evicting.evict_down_to(0);
+    bench.evictor.evict_down_to(0);
     assert_eq!(bench.quotas.usage(None).1, 0);
     assert!(files(dir.path()).is_empty());
 }

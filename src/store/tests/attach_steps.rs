@@ -94,7 +94,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
             None
         }),
         ("eviction", |r| {
-            r.bench.evicting.evict_down_to(0);
+            r.bench.evictor.evict_down_to(0);
             assert_eq!(r.bench.quotas.usage(None), (0, 0, r.bench.quotas.quota_bytes()));
             None
         }),
@@ -123,7 +123,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
                 let at = rig.bench.tree.tenant_node(&tenant("a")).unwrap();
                 rig.bench.namespace.unlink(at, b"one").unwrap_err();
                 rig.bench
-                    .evicting
+                    .evictor
                     .evict(id_of(&rig.bench, "a", b"one"), crate::store::counters::Reason::Command)
                     .unwrap_err();
                 assert_eq!(get_of(&rig.bench, "a", b"one").unwrap(), b"first+");
@@ -248,7 +248,7 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
         let evict = {
             let met = Arc::clone(&met);
             move || {
-                store.evicting.evict_down_to(0);
+                store.evictor.evict_down_to(0);
                 met.store(1 + usize::from(path.exists()), Ordering::SeqCst);
             }
         };
@@ -267,13 +267,13 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
 fn a_crash_in_an_unlink_brings_no_older_copy_up() {
     let remove: fn(&Store) = |s| s.namespace.unlink(default_dir(s), b"k").unwrap();
     let evict: fn(&Store) = |s| {
-        s.evicting.evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
+        s.evictor.evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
     };
     let replace_and_evict: fn(&Store) = |s| {
         fail::cfg("retire.begin", "return").unwrap();
         s.mover.copy_mooncake_value_into_store(id_of(s, "default", b"k")).unwrap();
         fail::remove("retire.begin");
-        s.evicting.evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
+        s.evictor.evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
     };
     for (what, run) in [("unlink", remove), ("evict", evict), ("replace and evict", replace_and_evict)] {
         for times_before in 0..2 {
@@ -308,11 +308,11 @@ fn a_crash_in_a_removal_brings_no_legacy_value_back() {
     for removal in [of_tenant("a", 1), global(1)] {
         for step in steps {
             let rig = rig(Durability::Rename);
-            let dir = crashed_at(&rig, step, |store| store.removing.remove(&removal).unwrap());
+            let dir = crashed_at(&rig, step, |store| store.remover.remove(&removal).unwrap());
             let store = open_crashed(&dir, std::slice::from_ref(&removal));
             assert_eq!(of(&store, "a"), [b""; 0], "{step}");
-            store.removing.remove(&removal).unwrap();
-            store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+            store.remover.remove(&removal).unwrap();
+            store.remover.open_scope(&removal.scope, removal.generation).unwrap();
             let left = files(&dir.path().join("legacy"));
             assert_eq!(left.len(), usize::from(removal == of_tenant("a", 1)), "{step}");
             sound_with(&store, &left);
@@ -334,16 +334,16 @@ fn a_removal_that_cannot_unlink_a_legacy_file_acknowledges_nothing() {
         let removal = of_tenant("a", 1);
         let counted = super::removal::status_of(&rig.bench, "a");
         fail::cfg(step, "return").unwrap();
-        let e = rig.bench.removing.remove(&removal).expect_err(step);
+        let e = rig.bench.remover.remove(&removal).expect_err(step);
         assert!(e.to_string().contains(step) && e.to_string().contains("file_per_key_dir"), "{step}: {e}");
-        rig.bench.removing.note_removal_failed(&removal.scope, removal.generation, &e);
+        rig.bench.remover.note_removal_failed(&removal.scope, removal.generation, &e);
         let now = super::removal::status_of(&rig.bench, "a");
         assert_eq!((now.1, now.2, now.3), ("failed", counted.2, counted.3), "{step}");
         assert!(!rig.bench.storage().applied().covers(&removal.scope, removal.generation));
         fail::remove(step);
         assert_eq!(of(&rig.bench, "a"), [b""; 0]);
-        rig.bench.removing.remove(&removal).unwrap();
-        rig.bench.removing.open_scope(&removal.scope, removal.generation).unwrap();
+        rig.bench.remover.remove(&removal).unwrap();
+        rig.bench.remover.open_scope(&removal.scope, removal.generation).unwrap();
         assert_eq!(files(rig.dir.path()).len(), 1);
         sound_with(&rig.bench, &files(rig.dir.path()));
     }

@@ -105,7 +105,7 @@ fn a_removal_of_everything_leaves_no_bucket() {
     fs::write(dir.path().join("4.meta"), "no index").unwrap();
     let mut bench = Bench::new(attaching(dir.path(), &[]));
     assert_eq!(status(&bench).rejected, 2);
-    let refused = bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err();
+    let refused = bench.remover.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err();
     assert_eq!(refused.kind(), Kind::UnprovenOwnership, "{refused}");
     remove(&bench, &global(1));
     assert_eq!((names(dir.path()), bench.quotas.usage(None).0, bench.quotas.usage(None).1), (vec![], 0, 0));
@@ -123,7 +123,7 @@ fn keys_leave_their_bucket_one_by_one() {
     let tenant_a = bench.tree.tenant_node(&tenant("a")).unwrap();
     bench.namespace.unlink(tenant_a, b"one").unwrap();
     assert!(!holds(dir.path(), b"first of a") && holds(dir.path(), b"first of b"));
-    bench.evicting.evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap();
+    bench.evictor.evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap();
     put_in(&bench, tenant_b, b"one", b"new of b").unwrap();
     bench.mover.copy_mooncake_value_into_store(id_of(&bench, "b", b"two")).unwrap();
     assert_eq!(names(dir.path()), ["1.bucket", "1.meta", "2.bucket", "2.meta"]);
@@ -162,16 +162,16 @@ fn a_value_that_is_open_is_read_to_its_end() {
     };
     let one = open(b"one");
     let three = open(b"three");
-    bench.evicting.evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap();
+    bench.evictor.evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap();
     assert_eq!((one(), get_of(&bench, "a", b"one")), (b"first of a".to_vec(), None));
     let removal = of_tenant("a", 1);
-    bench.removing.prove_scope_ownership(&removal.scope).unwrap();
-    let open_still = bench.removing.remove(&removal).unwrap_err();
+    bench.remover.prove_scope_ownership(&removal.scope).unwrap();
+    let open_still = bench.remover.remove(&removal).unwrap_err();
     assert!(open_still.kind() == Kind::Busy && open_still.to_string().contains(".bucket"), "{open_still}");
     assert_eq!((one(), three()), (b"first of a".to_vec(), vec![b'A'; 30_000]));
     drop((one, three));
-    bench.removing.remove(&removal).unwrap();
-    bench.removing.open_scope(&removal.scope, removal.generation).unwrap();
+    bench.remover.remove(&removal).unwrap();
+    bench.remover.open_scope(&removal.scope, removal.generation).unwrap();
     assert!(!holds(dir.path(), b"of a") && !holds(dir.path(), b"AAAA"));
     assert_all_of_b(&bench);
 }
@@ -186,7 +186,7 @@ fn an_open_value_of_another_tenant_does_not_delay_a_removal() {
     let open = [(&b"two"[..], &[b'B'; 20_000][..]), (b"four", b"fourth of b")].map(|(key, value)| {
         let id = id_of(&bench, "b", key);
         let open = bench.reader.open_value(id, None, ReadFrom::PageCache).unwrap().unwrap();
-        assert!(bench.evicting.evict(id, Reason::Command).unwrap());
+        assert!(bench.evictor.evict(id, Reason::Command).unwrap());
         (open, value)
     });
     remove(&bench, &of_tenant("a", 1));
@@ -228,7 +228,7 @@ fn buckets_count_and_are_evicted_to_fit() {
     write_bucket(dir.path(), 1, &values);
     let quota = Quota::new(Some(1 << 20), None, None, None).unwrap();
     let bench = Bench::new(StoreSettings { quota, ..attaching(dir.path(), &[]) });
-    bench.evicting.evict_down_to(1 << 20);
+    bench.evictor.evict_down_to(1 << 20);
     let (used, left, _) = bench.quotas.usage(None);
     assert!(left > 40 && left < 60 && used <= 1 << 20, "{left} keys, {used} bytes");
     assert!(allocated(dir.path()) < (1 << 20) + 50_000, "{} bytes", allocated(dir.path()));
@@ -294,7 +294,7 @@ mod crashes {
         fail::cfg_callback("bucket.index", move || _ = count.fetch_add(1, Ordering::Relaxed)).unwrap();
         assert_eq!(
             (
-                bench.evicting.evict_keys_to_free_inodes(60, EvictionRequester::Keeper),
+                bench.evictor.evict_keys_to_free_inodes(60, EvictionRequester::Keeper),
                 indexes.load(Ordering::Relaxed)
             ),
             (60, 1)
@@ -314,10 +314,10 @@ mod crashes {
         let tenant_a = bench.tree.tenant_node(&tenant("a")).unwrap();
         fail::cfg("bucket.index", "return").unwrap();
         let batch = bench.records.begin_legacy_eviction_batch();
-        assert!(bench.evicting.evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
+        assert!(bench.evictor.evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
         drop(batch);
         assert_eq!(
-            bench.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper),
+            bench.evictor.evict_keys_to_free_inodes(1, EvictionRequester::Keeper),
             0,
             "nothing more is given up while no space comes of it"
         );
@@ -339,7 +339,7 @@ mod crashes {
             fail::cfg(step, "return(enospc)").unwrap();
             let before = allocated(dir.path());
             bench.namespace.unlink(bench.tree.tenant_node(&tenant("a")).unwrap(), b"one").unwrap();
-            assert!(bench.evicting.evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap());
+            assert!(bench.evictor.evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap());
             assert!(allocated(dir.path()) < before - 20_000);
             bench.reopen();
             assert_eq!((get_of(&bench, "a", b"one"), get_of(&bench, "a", b"three")), (None, None));
@@ -364,7 +364,7 @@ mod crashes {
     fn a_crash_at_any_step_leaves_others_whole_and_brings_nothing_back() {
         let unlink: fn(&Arc<Store>) =
             |s| s.namespace.unlink(s.tree.tenant_node(&tenant("a")).unwrap(), b"one").unwrap();
-        let clear: fn(&Arc<Store>) = |s| s.removing.remove(&of_tenant("a", 1)).unwrap();
+        let clear: fn(&Arc<Store>) = |s| s.remover.remove(&of_tenant("a", 1)).unwrap();
         for step in ["bucket.index", "bucket.rename", "bucket.punch"] {
             for (run, removal) in [(unlink, None), (clear, Some(of_tenant("a", 1)))] {
                 let dir = crashed_at(step, run);
@@ -376,8 +376,8 @@ mod crashes {
                 assert_all_of_b(&store);
                 if let [removal] = &pending[..] {
                     assert_eq!(of(&store, "a"), [b""; 0], "{step}");
-                    store.removing.remove(removal).unwrap();
-                    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+                    store.remover.remove(removal).unwrap();
+                    store.remover.open_scope(&removal.scope, removal.generation).unwrap();
                     assert!(!holds(&legacy, b"of a") && !holds(&legacy, b"AAAA"), "{step}");
                 } else {
                     let found = get_of(&store, "a", b"one");

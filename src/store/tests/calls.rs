@@ -167,7 +167,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
     }
     let after = &after;
     // Finish renaming the records below renamed directories, as the store's background thread would.
-    bench.mover.advance_all_directory_renames(usize::MAX, TimeSlice::endless());
+    bench.mover.advance_all_directory_renames(usize::MAX, Turn::endless());
     // Sample the usage before reading the tree: reading a key corrects its counted size, which would hide a miscount.
     let used = bench.quotas.usage(None).0;
     let on_disk = disk_bytes(bench.path());
@@ -188,7 +188,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
         if tree(bench) != now {
             wrong.push("a restart brings another state".to_owned());
         }
-        bench.mover.advance_all_directory_renames(usize::MAX, TimeSlice::endless());
+        bench.mover.advance_all_directory_renames(usize::MAX, Turn::endless());
         bench.sound();
     }
     wrong

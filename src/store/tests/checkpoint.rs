@@ -38,13 +38,13 @@ fn rich() -> Bench {
 fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
     let index = store.index.lock();
     let named = |slot| {
-        let tenant = index.tenant_of(index.id_of(slot)).unwrap().home.tenant.to_string();
+        let tenant = index.tenant_of(index.id_of(slot)).unwrap().tenant_epoch.tenant.to_string();
         (tenant, index.key_of(slot).unwrap())
     };
     let order = index.order.all().into_iter().map(|(slot, _)| slot).map(named).collect();
     let mut dirs: Vec<String> = index
         .linked_slots()
-        .filter(|s| !index.is_dir_for_non_path_keys(*s))
+        .filter(|s| !index.is_pathless_dir(*s))
         .filter_map(|s| {
             let node = index.at(s);
             let dir = index.at(s).dir.as_ref()?;
@@ -59,7 +59,7 @@ fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
 /// The directories' times, which only a checkpoint restores exactly.
 fn times(store: &Store) -> Vec<Timespec> {
     let index = store.index.lock();
-    let named = index.linked_slots().filter(|s| !index.is_dir_for_non_path_keys(*s));
+    let named = index.linked_slots().filter(|s| !index.is_pathless_dir(*s));
     let mut times: Vec<_> = named.filter_map(|s| Some(index.at(s).dir.as_ref()?.attr.mtime)).collect();
     times.sort();
     times
@@ -321,25 +321,25 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
         let mut bench = rich();
         let others: BTreeMap<_, _> = tree(&bench).into_iter().filter(|((of, _), _)| of != "a").collect();
         let removal = Pending { mode: Mode::Logical, ..of_tenant("a", 4) };
-        bench.removing.accept_removal(&removal);
+        bench.remover.accept_removal(&removal);
         match stage {
             "accepted" => {}
             "hidden" => {
-                _ = bench.removing.drop_tenant_keys_from_index(
+                _ = bench.remover.drop_tenant_keys_from_index(
                     &bench.records.tenant_epoch(&tenant("a")).unwrap(),
                     &mut Vec::new(),
                 )
             }
-            _ => bench.removing.remove(&removal).unwrap(),
+            _ => bench.remover.remove(&removal).unwrap(),
         }
         let usage = bench.index.lock().usage();
         Left::by(&mut bench);
         let store = open_pending(&bench.root(), &bench.settings, std::slice::from_ref(&removal)).unwrap();
         assert_eq!((scanned(&store), store.index.lock().usage()), (0, usage), "{stage}");
         assert_eq!((tree(&store), store.tree.check_index_consistency()), (others.clone(), vec![]), "{stage}");
-        store.removing.remove(&removal).unwrap();
-        store.removing.open_scope(&removal.scope, removal.generation).unwrap();
-        store.removing.empty_trash().unwrap();
+        store.remover.remove(&removal).unwrap();
+        store.remover.open_scope(&removal.scope, removal.generation).unwrap();
+        store.remover.empty_trash().unwrap();
         assert_eq!((tree(&store), store.index.lock().hidden().bytes), (others, 0), "{stage}");
         assert_sound(&store);
     }
@@ -350,7 +350,7 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
 fn a_checkpoint_of_a_removal_is_not_believed_without_that_removal() {
     let mut bench = rich();
     let before = tree(&bench);
-    bench.removing.accept_removal(&of_tenant("a", 4));
+    bench.remover.accept_removal(&of_tenant("a", 4));
     Left::by(&mut bench);
     bench.open();
     assert_eq!((scanned(&bench), tree(&bench)), (11, before));
@@ -440,7 +440,7 @@ fn nothing_changes_behind_a_checkpoint() {
     refused(bench.namespace.make_dir(default_dir(&bench), b"new", owner()).unwrap_err());
     drop(staged);
     let before = state(&bench);
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     bench.reopen();
     assert_eq!((scanned(&bench), state(&bench)), (0, before));
     bench.sound();

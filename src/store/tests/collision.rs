@@ -81,7 +81,7 @@ fn removing_the_shadowed_key_leaves_the_other() {
 #[test]
 fn evicting_takes_one_of_two_colliding_keys_once() {
     let it = shadowed();
-    it.0.evicting.evict_to_percent(0);
+    it.0.evictor.evict_to_percent(0);
     assert_eq!((get(&it.0, B), it.0.counters.evicted_keys()), (None, 1));
     it.0.sound();
 }

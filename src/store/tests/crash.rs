@@ -188,19 +188,19 @@ fn a_victim_that_fails_is_kept_and_the_next_one_goes() {
     let mut rig = Rig::new();
     let before = tree(&rig.bench);
     fail::cfg("evict.record", "return").unwrap();
-    rig.bench.evicting.evict_to_percent(0);
+    rig.bench.evictor.evict_to_percent(0);
     assert_eq!(tree(&rig.bench), before);
     rig.bench.sound();
     assert_eq!(rig.bench.counters.eviction_errors.load(Ordering::Relaxed), 3);
     fail::cfg("evict.record", "1*return->off").unwrap();
-    rig.bench.evicting.evict_to_percent(0);
+    rig.bench.evictor.evict_to_percent(0);
     fail::remove("evict.record");
     assert_eq!((tree(&rig.bench).len(), rig.bench.counters.evicted_keys()), (1, 2));
     rig.bench.sound();
     rig.bench.reopen();
     rig.bench.sound();
     let evict = |store: &Arc<Store>| {
-        store.evicting.evict_to_percent(0);
+        store.evictor.evict_to_percent(0);
         Ok(())
     };
     let left = tree(&rig.bench);

@@ -37,8 +37,8 @@ fn failing_once<T>(call: &'static str, errno: i32, run: impl FnOnce() -> T) -> T
 
 fn remove_logically(store: &Store, name: &str, generation: u64) {
     let removal = Pending { mode: Mode::Logical, ..of_tenant(name, generation) };
-    store.removing.remove(&removal).unwrap();
-    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+    store.remover.remove(&removal).unwrap();
+    store.remover.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn known_records_leave_the_trash_without_being_read() {
     let Quiet(bench) = &Quiet::new(StoreSettings::default());
     fill(bench, "a");
     remove_logically(bench, "a", 1);
-    assert_eq!(count("getxattr", || assert!(bench.removing.empty_trash().unwrap())), 0);
+    assert_eq!(count("getxattr", || assert!(bench.remover.empty_trash().unwrap())), 0);
     assert_eq!(names_in(&bench.root().join("data/.trash")), [""; 0]);
 }
 
@@ -59,7 +59,7 @@ fn a_removal_syncs_its_last_new_directory_with_few_tenants_and_with_many() {
             bench.namespace.make_dir(ROOT, format!("t{n}").as_bytes(), owner()).unwrap();
         }
         std::fs::remove_dir_all(bench.root().join("data/t/t1")).unwrap();
-        let calls = calls_of(|| bench.removing.remove(&global(1)).unwrap());
+        let calls = calls_of(|| bench.remover.remove(&global(1)).unwrap());
         let last = calls.rsplit(|call| *call == "mkdir").next().unwrap();
         assert!(last.contains(&"fsync") || last.contains(&"syncfs"), "{tenants} tenants: {last:?}");
     }

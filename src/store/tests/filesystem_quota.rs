@@ -10,7 +10,7 @@ fn write_under_quota(store: &Store, name: &str, most_kib: u64) -> Result<()> {
         true => Err(Error::os("cannot write", rustix::io::Errno::DQUOT)),
         false => Ok(()),
     };
-    store.capacity.run_with_eviction_on_filesystem_quota(
+    store.allocator.run_with_eviction_on_filesystem_quota(
         store.records.tenant_epoch(&tenant(name)).unwrap().number,
         write,
     )
@@ -47,6 +47,6 @@ fn the_keeper_stays_below_a_quota_that_has_refused_a_write() {
     fill(&bench, default_dir(&bench), 0..16);
     write_under_quota(&bench, "default", 15 * 64).unwrap();
     fill(&bench, default_dir(&bench), 16..19);
-    bench.evicting.evict_to_watermarks();
+    bench.evictor.evict_to_watermarks();
     assert!((11..=12).contains(&bench.quotas.usage(None).1), "{:?}", bench.quotas.usage(None));
 }

@@ -56,7 +56,7 @@ fn whatever_makes_room_leaves_a_finished_value_until_it_has_its_name() {
             assert!(rename(bench, dir, ".other", &format!("other{n}")));
         }
     };
-    let command = |bench: &Bench, _| _ = bench.evicting.evict_to_percent(40);
+    let command = |bench: &Bench, _| _ = bench.evictor.evict_to_percent(40);
     let tenant_quota = |bench: &Bench, dir| {
         bench.set_tenant_quota(&tenant("t"), Some(32 * 66 * KIB)).unwrap();
         for n in 0..8 {
@@ -66,10 +66,10 @@ fn whatever_makes_room_leaves_a_finished_value_until_it_has_its_name() {
     };
     let cut_quota = |bench: &Bench, _| {
         bench.tenants.set_quota_bytes(30 * 66 * KIB).unwrap();
-        bench.evicting.evict_to_watermarks();
+        bench.evictor.evict_to_watermarks();
     };
     let free_space = |bench: &Bench, _| {
-        assert!(bench.evicting.evict_keys_to_free_inodes(10, EvictionRequester::Keeper) > 0)
+        assert!(bench.evictor.evict_keys_to_free_inodes(10, EvictionRequester::Keeper) > 0)
     };
     for (_, policy) in PolicyName::NAMES {
         for (way, make_room) in [
@@ -97,7 +97,7 @@ fn where_only_finished_values_can_go_the_newest_go_last() {
             put(&bench, format!("v{n:02}").as_bytes(), b"x").unwrap();
         }
         assert_eq!(names(&bench)[5..], ["v15", "v16", "v17", "v18", "v19"], "{policy:?}");
-        bench.evicting.evict_to_percent(0);
+        bench.evictor.evict_to_percent(0);
         assert_eq!(names(&bench).len(), 5, "{policy:?}");
         bench.sound();
     }

@@ -181,7 +181,7 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
     fail::cfg_callback("publish.link", look).unwrap();
     bench.writer.publish(&mut whole, true).unwrap();
     fail::remove("publish.link");
-    bench.capacity.require_edited_value_within_quota(whole.node()).unwrap();
+    bench.allocator.require_edited_value_within_quota(whole.node()).unwrap();
     assert_eq!(get(&bench, b"a").unwrap().len(), 160 << 10);
 }
 
@@ -192,13 +192,13 @@ fn free_space_is_not_looked_for_in_what_is_open() {
     bench.stop_periodic_threads();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
     let open = bench.tree.count_as_open(nodes[0]);
-    assert_eq!(bench.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 1);
+    assert_eq!(bench.evictor.evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 1);
     assert_eq!(names(&bench), ["a", "c"]);
     // Eviction for the quota does take an open value. Its readers can still finish.
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     drop(open);
-    assert_eq!(bench.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 0);
+    assert_eq!(bench.evictor.evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 0);
     bench.sound();
 }
 
@@ -301,7 +301,7 @@ fn an_idle_edit_outlives_its_daemon_and_its_time_to_live() {
     bench.tenants.change_tenant_limits(&tenant("default"), |limits| limits.ttl_seconds = Some(60)).unwrap();
     file.set_modified(std::time::UNIX_EPOCH).unwrap();
     bench.close_and_reopen();
-    bench.evicting.scan_deadlines_and_delete_expired(TimeSlice::endless());
+    bench.evictor.scan_deadlines_and_delete_expired(Turn::endless());
     assert_eq!((names(&bench), bench.writes.in_place_edits().len()), (vec!["log".to_owned()], 1));
 }
 

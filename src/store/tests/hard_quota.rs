@@ -83,7 +83,7 @@ fn filling_a_hole_beside_a_block_of_attributes_needs_room() {
     cap(&bench, 0);
     let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     assert_eq!(
-        bench.capacity.grant_space_up_to_offset(id, &file, 8192).unwrap_err().kind(),
+        bench.allocator.grant_space_up_to_offset(id, &file, 8192).unwrap_err().kind(),
         Kind::TenantQuota
     );
 }
@@ -96,7 +96,7 @@ fn a_truncated_file_keeps_the_grant_for_its_rest_and_its_attributes() {
     let file = &**staged.file();
     for size_bytes in [65536, 8192, 0] {
         bench
-            .capacity
+            .allocator
             .truncate_and_adjust_space_grant(staged.node(), file, size_bytes, || {
                 os::truncate(file, size_bytes)
             })

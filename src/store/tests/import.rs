@@ -203,7 +203,7 @@ fn a_store_that_is_over_its_quota_loses_nothing_to_an_import() {
     bench.settings = quota(Some(40 << 10), None);
     bench.reopen();
     assert_eq!(import_from(&bench, dir.path(), false).unwrap_err().kind(), Kind::NoSpace);
-    bench.evicting.evict_to_percent(10);
+    bench.evictor.evict_to_percent(10);
     assert_eq!((bench.quotas.usage(None).1, bench.counters.evicted_keys()), (20, 0));
     bench.sound();
 }
@@ -267,7 +267,7 @@ fn keys_that_no_path_spells_arrive() {
         bench.close_and_reopen();
     }
     // After a scan at the start, a directory owns its path, so a value with the same key is reachable only by key.
-    let pathless_dir = bench.tree.directory_for_non_path_keys(&tenant("default")).unwrap();
+    let pathless_dir = bench.tree.pathless_dir(&tenant("default")).unwrap();
     let listed = bench.tree.list(pathless_dir, 0, usize::MAX).unwrap();
     assert!(listed.iter().any(|e| *e.name == *b"value") && listed.iter().any(|e| *e.name == *b"both"));
     assert_eq!(import_all(&bench, dir.path()), (0, 12));

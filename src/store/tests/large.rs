@@ -42,7 +42,7 @@ impl Large {
         bench.stop_periodic_threads();
         drop(bench.keeper.keeper_rounds.lock());
         let top = bench.make_own_tenant(b"large", 0o755).unwrap();
-        let dir = if are_pathless { bench.index.lock().tenant_of(top).unwrap().unspelled } else { top };
+        let dir = if are_pathless { bench.index.lock().tenant_of(top).unwrap().pathless } else { top };
         let keys = (0..KEYS).map(|n| add(&mut bench.index.lock(), dir, &format!("{n}"), None)).collect();
         let large = Large { bench, top, keys };
         large.assert_short("the growth of the tables");
@@ -128,9 +128,9 @@ fn a_directory_rename_looks_through_pathless_keys_in_batches() {
     let refuses = |from: &[u8]| {
         let rename =
             DirectoryRename { from: key(from), to: key(b"to"), target: Target::Replaced, moves_done: 0 };
-        large.bench.index.refuse_rename_of_non_path_keys(large.number(large.top), &rename).is_err()
+        large.bench.index.refuse_rename_of_pathless_keys(large.number(large.top), &rename).is_err()
     };
-    let pathless = large.bench.index.lock().tenant_of(large.top).unwrap().unspelled;
+    let pathless = large.bench.index.lock().tenant_of(large.top).unwrap().pathless;
     add(&mut large.bench.index.lock(), pathless, "a//b", None);
     assert_eq!([b"a", b"b", b"7"].map(|from| refuses(from)), [true, false, false]);
     large.assert_short("the search of pathless keys");
@@ -167,7 +167,7 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
         (Search::Found(own), Search::Nothing)
     );
     large.assert_short("the keys of a tenant that is being removed");
-    bench.removing.drop_tenant_keys_from_index(&tenant_epoch, &mut Vec::new());
+    bench.remover.drop_tenant_keys_from_index(&tenant_epoch, &mut Vec::new());
     assert_eq!(bench.index.lock().order.len(), 1);
     large.assert_short("a removal");
 }

@@ -17,7 +17,7 @@ use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::ledger::Pending;
 use crate::os;
 use crate::scope::Scope;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::space::evictor::victims::EvictionRequester;
 use crate::store::values::reader::get::ReadFrom;
 use crate::sync::{Mutex, MutexGuard};
@@ -173,7 +173,7 @@ impl Bench {
         while !crate::step::is_single_threaded() && *self.keeper.keeper_rounds.lock() == 0 {
             std::thread::yield_now();
         }
-        self.removing.ownership_proof_task().join();
+        self.remover.ownership_proof_task().join();
     }
 
     /// Drops the store without a clean stop, and waits until its background threads have released the lock.

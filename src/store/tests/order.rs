@@ -159,7 +159,7 @@ fn an_evicted_key_comes_back_with_its_frequency() {
     let bench = Bench::new(of_policy(PolicyName::MqChain));
     put(&bench, b"k", b"value").unwrap();
     get(&bench, b"k").unwrap();
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     put(&bench, b"k", b"value").unwrap();
     assert_eq!(order(&bench)[0].1 & 31, 3);

@@ -62,7 +62,7 @@ fn value_of(key_bytes: &[u8]) -> Vec<u8> {
 
 /// Returns the sorted keys of tenant `default` that no path can name.
 fn pathless(store: &Store) -> Vec<Vec<u8>> {
-    let dir = store.tree.directory_for_non_path_keys(&Tenant::default_tenant()).unwrap();
+    let dir = store.tree.pathless_dir(&Tenant::default_tenant()).unwrap();
     let mut found: Vec<_> =
         store.tree.list(dir, 0, usize::MAX).unwrap().iter().map(|e| e.name.to_vec()).collect();
     found.sort();
@@ -241,7 +241,7 @@ fn unlinked_and_renamed_by_its_path_once_that_is_free() {
 fn they_move_to_a_path_and_back_and_change_places() {
     let mut bench = imported(StoreSettings::default(), &[b"x//y", b"plain"]);
     let top = default_dir(&bench);
-    let hidden = bench.tree.directory_for_non_path_keys(&Tenant::default_tenant()).unwrap();
+    let hidden = bench.tree.pathless_dir(&Tenant::default_tenant()).unwrap();
     bench.namespace.rename((hidden, b"x//y"), (top, b"plain"), RenameHow::Exchange, None).unwrap();
     assert_eq!(get(&bench, b"plain").unwrap(), b"value of x//y");
     assert_eq!(get(&bench, b"x//y").unwrap(), b"value of plain");
@@ -268,12 +268,12 @@ fn pins_and_eviction_reach_them() {
     assert!(bench.records.is_pinned(find(b"a//pinned").unwrap()));
     bench.attributes.set_pinned(find(b"a//1").unwrap(), true).unwrap();
     let events = bench.events.subscribe();
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!(pathless(&bench), sorted(&[b"a//1", b"a//pinned"]));
     let Ok(super::super::Event::Gone { name, .. }) = events.try_recv() else { panic!("no event") };
     assert_eq!(&*name, b"a//2");
     bench.attributes.set_pinned(find(b"a//1").unwrap(), false).unwrap();
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!(pathless(&bench), sorted(&[b"a//pinned"]));
     bench.sound();
 }
@@ -308,7 +308,7 @@ fn a_tenant_that_holds_one_is_not_empty() {
     let bench = Bench::new(StoreSettings::default());
     let nodes = bench.index.lock().node_count();
     bench.make_own_tenant(b"t", 0o755).unwrap();
-    let dir = bench.tree.directory_for_non_path_keys(&tenant("t")).unwrap();
+    let dir = bench.tree.pathless_dir(&tenant("t")).unwrap();
     put_in(&bench, dir, b"a//b", b"v").unwrap();
     assert_eq!(bench.tenants.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
     bench.namespace.unlink(dir, b"a//b").unwrap();
@@ -336,8 +336,8 @@ fn a_removal_takes_them_all() {
         let id = bench.records.find_key(&Tenant::default_tenant(), &key(b"a//b")).unwrap().unwrap();
         bench.tree.add_reference(id).unwrap();
         let removal = Pending { scope: scope.clone(), generation: Generation(1), mode };
-        bench.removing.remove(&removal).unwrap();
-        bench.removing.open_scope(&scope, Generation(1)).unwrap();
+        bench.remover.remove(&removal).unwrap();
+        bench.remover.open_scope(&scope, Generation(1)).unwrap();
         assert_eq!(bench.writer.publish(&mut begun, false).unwrap_err().kind(), Kind::Stale);
         drop(begun);
         assert_eq!(bench.tree.attr(id).unwrap().map(|_| ()), None);

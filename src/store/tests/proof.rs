@@ -26,7 +26,7 @@ fn the_records_of_a_tenant_stay_known() {
     let sub = bench.records.child(dir, b"sub").unwrap();
     bench.namespace.remove_dir(sub, b"empty").unwrap();
     bench.editor.truncate(bench.records.child(dir, b"k8").unwrap(), 7).unwrap();
-    assert!(bench.evicting.evict_keys_to_free_inodes(3, EvictionRequester::Keeper) > 0);
+    assert!(bench.evictor.evict_keys_to_free_inodes(3, EvictionRequester::Keeper) > 0);
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);
@@ -35,9 +35,9 @@ fn the_records_of_a_tenant_stay_known() {
     assert_known(&bench);
     put_in(&bench, bench.tree.tenant_node(&tenant("a")).unwrap(), b"k1", b"again").unwrap();
     assert_known(&bench);
-    bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap();
-    bench.removing.remove(&of_tenant("a", 1)).unwrap();
-    bench.removing.open_scope(&of_tenant("a", 1).scope, of_tenant("a", 1).generation).unwrap();
+    bench.remover.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap();
+    bench.remover.remove(&of_tenant("a", 1)).unwrap();
+    bench.remover.open_scope(&of_tenant("a", 1).scope, of_tenant("a", 1).generation).unwrap();
     assert_known(&bench);
     bench.sound();
 }
@@ -56,7 +56,7 @@ fn a_proof_is_remembered() {
         tenant_epoch.known.subtract_record(Digest::parse(name).unwrap(), inode);
     }
     assert_eq!((0..=u16::MAX).filter(|shard| tenant_epoch.known.checksum_of_shard(*shard) != 0).count(), 0);
-    bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap();
+    bench.remover.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap();
     assert_known(&bench);
 }
 
@@ -72,7 +72,7 @@ impl Looks<'_> {
         let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
         let walk = |dir: &Dir| {
             EpochDir { dir, tenant: &tenant_epoch.tenant, shards: tenant_epoch.shards, display_path: name }
-                .walk(&bench.removing.parallel_walk_settings(), &looks)
+                .walk(&bench.remover.parallel_walk_settings(), &looks)
         };
         tenant_epoch.dir.with(walk).unwrap();
         let uppers = tenant_epoch.dir.entries().unwrap().len();
@@ -129,11 +129,11 @@ fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
     assert!(looked_into < 5, "{looked_into}");
     assert_eq!(strangers, 1);
     assert_eq!(
-        bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err().kind(),
+        bench.remover.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err().kind(),
         Kind::UnprovenOwnership
     );
     // A removal that is already accepted quarantines the foreign record.
-    bench.removing.remove(&of_tenant("a", 1)).unwrap();
+    bench.remover.remove(&of_tenant("a", 1)).unwrap();
     let aside = bench.root().join("data/.quarantine");
     let kept: Vec<_> =
         names_in(&aside).iter().map(|name| aside.join(name).metadata().unwrap().ino()).collect();
@@ -160,7 +160,7 @@ fn a_proof_costs_no_more_for_more_keys() {
         }
         assert!(Looks::of(&bench, "a").2 > 0);
         rest(&mut bench, &|bench| {
-            bench.removing.refresh_ownership_checksums(&bench.records.tenant_epoch(&tenant("a")).unwrap())
+            bench.remover.refresh_ownership_checksums(&bench.records.tenant_epoch(&tenant("a")).unwrap())
         });
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }
@@ -172,7 +172,7 @@ fn a_proof_costs_no_more_for_more_keys() {
     // A foreign file added afterwards is still found.
     let shard = records(&bench.root()).pop().unwrap().parent().unwrap().to_owned();
     std::fs::write(shard.join("notes"), "mine").unwrap();
-    let refused = bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err();
+    let refused = bench.remover.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err();
     assert_eq!(refused.kind(), Kind::UnprovenOwnership);
     assert!(refused.to_string().contains("notes"), "{refused}");
     let (_, strangers, listed) = Looks::of(&bench, "a");

@@ -21,8 +21,8 @@ pub(super) fn global(generation: u64) -> Pending {
 /// Runs a removal, and then lets its tenants accept writes again.
 #[track_caller]
 fn remove(store: &Arc<Store>, removal: &Pending) {
-    store.removing.remove(removal).unwrap();
-    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+    store.remover.remove(removal).unwrap();
+    store.remover.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 /// Fills the tenant `name`, creating it if needed, with a value, a value in a directory, an empty directory, a symlink
@@ -60,7 +60,7 @@ fn a_missing_directory_is_an_empty_one() {
         fill(&bench, "b");
         bench.set_tenant_quota(&tenant("a"), Some(1 << 30)).unwrap();
         std::fs::remove_dir_all(bench.root().join("data/t").join(gone)).unwrap();
-        bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap();
+        bench.remover.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap();
         remove(&bench, &removal);
         assert_eq!(status_of(&bench, "a"), (1, "ready", 0, 0), "{gone}");
         assert_eq!(names_in(&bench.root().join("data/t/a")), ["1"], "{gone}");
@@ -84,7 +84,7 @@ fn what_stands_in_the_place_of_a_tenants_directory_is_named() {
     let top = bench.root().join("data/t/a");
     std::fs::remove_dir_all(&top).unwrap();
     std::fs::write(&top, "a file").unwrap();
-    let e = bench.removing.remove(&global(1)).unwrap_err();
+    let e = bench.remover.remove(&global(1)).unwrap_err();
     assert!(e.to_string().contains("data/t/a"), "{e}");
     assert!(!bench.storage().applied().covers(&global(1).scope, global(1).generation));
     std::fs::remove_file(&top).unwrap();
@@ -109,7 +109,7 @@ fn a_mount_inside_a_tenant_is_found_before_anything_changes() {
             report_lack_of("CAP_SYS_ADMIN");
             return;
         }
-        let proven = bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope);
+        let proven = bench.remover.prove_scope_ownership(&of_tenant("a", 1).scope);
         assert!(std::process::Command::new("umount").arg(&at).status().unwrap().success());
         let e = proven.unwrap_err();
         assert_eq!(e.kind(), Kind::UnprovenOwnership, "{e}");
@@ -132,7 +132,7 @@ fn a_refusal_names_its_path_once() {
     let lower = names_in(&epoch.join(&upper)).remove(0);
     let stranger = format!("data/t/a/0/{upper}/{lower}/stranger");
     std::fs::write(bench.root().join(&stranger), "x").unwrap();
-    let said = bench.removing.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err().to_string();
+    let said = bench.remover.prove_scope_ownership(&of_tenant("a", 1).scope).unwrap_err().to_string();
     assert_eq!(said.matches("stranger").count(), 1, "{said}");
     assert!(said.starts_with(&format!("{stranger} is not proven")), "{said}");
     assert!(said.contains("--logical"), "{said}");
@@ -143,13 +143,13 @@ fn an_acceptance_waits_for_a_slow_kernel_until_the_store_closes() {
     let bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
     fill(&bench, "b");
-    bench.removing.set_removal_accepted_callback(Arc::new(|| false));
+    bench.remover.set_removal_accepted_callback(Arc::new(|| false));
     let events = bench.events.subscribe();
     // Holding on to the `Emptied` event simulates a kernel that has not yet dropped the tenant's keys from its cache.
     let accept = |name: &'static str, generation| {
         let store = Arc::clone(&bench);
         let accepting =
-            std::thread::spawn(move || store.removing.accept_removal(&of_tenant(name, generation)));
+            std::thread::spawn(move || store.remover.accept_removal(&of_tenant(name, generation)));
         (accepting, events.iter().find(|event| matches!(event, Event::Emptied { .. })))
     };
     let (slow, cached) = accept("a", 1);
@@ -159,7 +159,7 @@ fn an_acceptance_waits_for_a_slow_kernel_until_the_store_closes() {
     assert!(!slow.is_finished(), "accepted while the kernel still has the keys");
     drop(cached);
     slow.join().unwrap();
-    bench.removing.stop_removals();
+    bench.remover.stop_removals();
     stuck.join().unwrap();
 }
 
@@ -309,7 +309,7 @@ fn a_scope_is_closed_until_it_is_opened() {
     let bench = Bench::new(StoreSettings::default());
     let a = fill(&bench, "a");
     let b = fill(&bench, "b");
-    bench.removing.remove(&of_tenant("a", 1)).unwrap();
+    bench.remover.remove(&of_tenant("a", 1)).unwrap();
     assert_eq!(status_of(&bench, "a").1, "removing");
     assert_eq!(put_in(&bench, a, b"k", b"v").unwrap_err().kind(), Kind::Busy);
     assert_eq!(bench.namespace.make_dir(a, b"d", owner()).unwrap_err().kind(), Kind::Busy);
@@ -318,7 +318,7 @@ fn a_scope_is_closed_until_it_is_opened() {
     put_in(&bench, b, b"k", b"v").unwrap();
     bench.namespace.rename((b, b"k"), (b, b"k2"), RenameHow::Replace, None).unwrap();
     assert_eq!(status_of(&bench, "b").1, "ready");
-    bench.removing.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
+    bench.remover.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
     put_in(&bench, a, b"k", b"v").unwrap();
     bench.sound();
 }
@@ -327,10 +327,10 @@ fn a_scope_is_closed_until_it_is_opened() {
 fn a_tenant_made_during_a_global_removal_is_born_closed() {
     let mut bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
-    bench.removing.remove(&global(7)).unwrap();
+    bench.remover.remove(&global(7)).unwrap();
     let born = bench.make_own_tenant(b"born", 0o755).unwrap();
     assert_eq!(put_in(&bench, born, b"k", b"v").unwrap_err().kind(), Kind::Busy);
-    bench.removing.open_scope(&Scope::Global, Generation(7)).unwrap();
+    bench.remover.open_scope(&Scope::Global, Generation(7)).unwrap();
     put_in(&bench, born, b"k", b"v").unwrap();
     assert_eq!(status_of(&bench, "born").0, 7);
     bench.reopen();
@@ -342,11 +342,11 @@ fn a_tenant_made_during_a_global_removal_is_born_closed() {
 fn an_earlier_removal_does_not_open_a_scope_for_a_later_one() {
     let bench = Bench::new(StoreSettings::default());
     let a = fill(&bench, "a");
-    bench.removing.remove(&of_tenant("a", 1)).unwrap();
-    bench.removing.remove(&global(2)).unwrap();
-    bench.removing.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
+    bench.remover.remove(&of_tenant("a", 1)).unwrap();
+    bench.remover.remove(&global(2)).unwrap();
+    bench.remover.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
     assert_eq!(put_in(&bench, a, b"k", b"v").unwrap_err().kind(), Kind::Busy);
-    bench.removing.open_scope(&Scope::Global, Generation(2)).unwrap();
+    bench.remover.open_scope(&Scope::Global, Generation(2)).unwrap();
     put_in(&bench, a, b"k", b"v").unwrap();
     assert_eq!(status_of(&bench, "a").0, 2);
 }
@@ -366,7 +366,7 @@ fn a_removal_waits_until_its_nodes_are_forgotten() {
     let removing = std::thread::spawn({
         let store = Arc::clone(&bench);
         move || {
-            store.removing.remove(&of_tenant("a", 1)).unwrap();
+            store.remover.remove(&of_tenant("a", 1)).unwrap();
             sender.send(()).unwrap();
         }
     });
@@ -386,7 +386,7 @@ fn a_removal_waits_until_its_nodes_are_forgotten() {
     removing.join().unwrap();
     bench.tree.release_references(sub, 1);
     bench.tree.release_references(value, 1);
-    bench.removing.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
+    bench.remover.open_scope(&Scope::Tenant(tenant("a")), Generation(1)).unwrap();
     assert!(matches!(events.recv(), Ok(Event::Opened)));
     bench.sound();
 }
@@ -449,16 +449,16 @@ fn a_tenants_removal_is_refused_where_ownership_is_not_proven() {
         let bench = Bench::new(StoreSettings::default());
         fill(&bench, "a");
         fill(&bench, "b");
-        bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).expect(what);
+        bench.remover.prove_scope_ownership(&Scope::Tenant(tenant("a"))).expect(what);
         let outside = bench.dir.path().join("outside");
         std::fs::write(&outside, "x").unwrap();
         plant(&bench.root().join("data/t/a"), &outside);
         let before = tree(&bench);
-        let refused = bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).expect_err(what);
+        let refused = bench.remover.prove_scope_ownership(&Scope::Tenant(tenant("a"))).expect_err(what);
         assert_eq!(refused.kind(), Kind::UnprovenOwnership, "{what}");
         assert!(refused.to_string().contains("data/t/a/"), "{what}: {refused}");
         assert_eq!(tree(&bench), before, "{what}");
-        bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("b"))).expect(what);
+        bench.remover.prove_scope_ownership(&Scope::Tenant(tenant("b"))).expect(what);
         // A foreign file that appears after the ownership check is quarantined. It is not deleted, and does not block the
         // removal.
         remove(&bench, &of_tenant("a", 1));
@@ -469,7 +469,7 @@ fn a_tenants_removal_is_refused_where_ownership_is_not_proven() {
         bench.sound();
     }
     let bench = Bench::new(StoreSettings::default());
-    let unknown = bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("nobody"))).unwrap_err();
+    let unknown = bench.remover.prove_scope_ownership(&Scope::Tenant(tenant("nobody"))).unwrap_err();
     assert_eq!(unknown.kind(), Kind::UnknownTenant);
 }
 
@@ -477,7 +477,7 @@ fn a_tenants_removal_is_refused_where_ownership_is_not_proven() {
 fn what_takes_the_place_of_a_proven_record_is_looked_into_again() {
     let bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
-    bench.removing.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap();
+    bench.remover.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap();
     let is_its = |p: &PathBuf| p.to_str().unwrap().contains("/t/a/");
     let proven = records(&bench.root()).into_iter().find(is_its).unwrap();
     // Keep the old file open, so that the replacement cannot get the same inode number.
@@ -502,10 +502,10 @@ fn a_logical_removal_hides_now_and_deletes_later() {
     assert_eq!(bench.reporter.status().used_bytes, occupied, "it occupies the disk still");
     let trash = bench.root().join("data/.trash");
     assert_eq!(names_in(&trash), ["1"]);
-    assert!(bench.removing.empty_trash().unwrap());
+    assert!(bench.remover.empty_trash().unwrap());
     assert_eq!(names_in(&trash), [""; 0]);
     assert_eq!(bench.reporter.status().used_bytes, 0);
-    assert!(!bench.removing.empty_trash().unwrap());
+    assert!(!bench.remover.empty_trash().unwrap());
     // A later physical removal also deletes the files that a logical one has moved to the trash.
     fill(&bench, "a");
     remove(&bench, &Pending { mode: Mode::Logical, ..of_tenant("a", 2) });
@@ -585,7 +585,7 @@ fn epoch_directories_are_judged_by_the_markers() {
     bench.open();
     assert_eq!(of(&bench, "a"), [b""; 0], "an older epoch came back");
     assert_eq!(names_in(&bench.root().join("data/t/a")), ["4"]);
-    bench.removing.empty_trash().unwrap();
+    bench.remover.empty_trash().unwrap();
     bench.sound();
     bench.drop_store();
     // An old record copied into the new epoch's directory is not served.
@@ -627,7 +627,7 @@ fn a_removal_makes_room_for_others_at_once() {
         put_in(&bench, a, &[b'k', b'a' + n], &[n; 65536]).unwrap();
     }
     let held = bench.root().join("data/.trash");
-    bench.removing.remove(&of_tenant("a", 1)).unwrap();
+    bench.remover.remove(&of_tenant("a", 1)).unwrap();
     assert_eq!(names_in(&held), [""; 0]);
     put(&bench, b"k", &[1; 500_000]).unwrap();
     assert_eq!(bench.counters.evicted_keys(), 0);
@@ -657,7 +657,7 @@ fn a_full_quarantine_fails_a_removal_and_loses_nothing() {
         std::fs::write(quarantine.join(format!("kept.{n}")), "x").unwrap();
     }
     std::fs::write(&stranger, "notes").unwrap();
-    let refused = bench.removing.remove(&of_tenant("a", 1)).unwrap_err();
+    let refused = bench.remover.remove(&of_tenant("a", 1)).unwrap_err();
     assert_eq!(refused.kind(), Kind::NotEmpty);
     let says = refused.to_string();
     assert!(says.contains("data/t/a/notes") && says.contains("quarantine is full"), "{says}");
@@ -678,7 +678,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let bench = Bench::new(StoreSettings::default());
     bench.stop_periodic_threads();
     let entries = || {
-        bench.evicting.evict_to_watermarks();
+        bench.evictor.evict_to_watermarks();
         bench.index.lock().tenants_in_use()
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
@@ -690,13 +690,13 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
         "cannot evict".into(),
     );
     // Run the removal twice, as the daemon does if its acknowledgement to the ledger fails.
-    bench.removing.remove(&global(1)).unwrap();
+    bench.remover.remove(&global(1)).unwrap();
     remove(&bench, &global(1));
     for name in ["gone", "written", "open"] {
         bench.tenants.remove_tenant(name.as_bytes()).unwrap();
     }
     assert_eq!(
-        (entries(), bench.removing.ownership_checksum_set_count(), bench.reporter.status().last_error),
+        (entries(), bench.remover.ownership_checksum_set_count(), bench.reporter.status().last_error),
         (3, 0, None)
     );
     assert_eq!(bench.writer.publish(&mut staged, false).unwrap_err().kind(), Kind::Stale);
@@ -720,7 +720,7 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
             remove(&bench, &of_tenant(&format!("pod-{n}"), n));
             bench.tenants.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
         }
-        bench.evicting.evict_to_watermarks();
+        bench.evictor.evict_to_watermarks();
         assert!(bench.index.lock().tenants().len() <= 3);
         bench.sound();
     }
@@ -730,8 +730,8 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
 fn an_accepted_removal_stands_for_the_earlier_ones_of_its_scope_until_it_ends() {
     let bench = Bench::new(StoreSettings::default());
     let accepted =
-        || [1, 2, 3].map(|generation| bench.removing.has_accepted(&of_tenant("default", generation)));
-    bench.removing.accept_removal(&of_tenant("default", 2));
+        || [1, 2, 3].map(|generation| bench.remover.has_accepted(&of_tenant("default", generation)));
+    bench.remover.accept_removal(&of_tenant("default", 2));
     assert_eq!(accepted(), [true, true, false]);
     remove(&bench, &of_tenant("default", 2));
     assert_eq!(accepted(), [false; 3]);
@@ -740,7 +740,7 @@ fn an_accepted_removal_stands_for_the_earlier_ones_of_its_scope_until_it_ends() 
 #[test]
 fn a_closed_fence_cancels_the_old_epoch_and_only_delays_the_next() {
     let bench = Bench::new(StoreSettings::default());
-    bench.removing.remove(&of_tenant("default", 1)).unwrap();
+    bench.remover.remove(&of_tenant("default", 1)).unwrap();
     let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
     assert_eq!(tenant_epoch.fence.commit(Epoch(0)).unwrap_err().kind(), Kind::Stale);
     assert_eq!(tenant_epoch.fence.commit(Epoch(1)).unwrap_err().kind(), Kind::Busy);

@@ -11,7 +11,7 @@ use super::*;
 use crate::ledger::Pending;
 use crate::os::RenameHow;
 
-/// The fail points of `Removing::remove`, in order.
+/// The fail points of `Remover::remove`, in order.
 const STEPS: [&str; 11] = [
     "removal.fence",
     "removal.drain",
@@ -46,7 +46,7 @@ fn removals() -> [Pending; 2] {
 /// Lets the removal's tenants accept writes again, and asserts that the removal is complete.
 #[track_caller]
 fn assert_removed(store: &Arc<Store>, removal: &Pending, what: &str) {
-    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+    store.remover.open_scope(&removal.scope, removal.generation).unwrap();
     let b_goes = removal.scope.includes_tenant(&tenant("b"));
     assert_eq!(of(store, "a"), [b""; 0], "{what}");
     assert_eq!(status_of(store, "a"), (1, "ready", 0, 0), "{what}");
@@ -67,9 +67,9 @@ fn a_failed_step_leaves_the_scope_closed_and_counted_and_can_be_repeated() {
             let a = status_of(store, "a");
             let b = status_of(store, "b");
             fail::cfg(step, "return").unwrap();
-            let e = store.removing.remove(&removal).expect_err(step);
+            let e = store.remover.remove(&removal).expect_err(step);
             assert!(e.to_string().contains(step), "{step}: {e}");
-            store.removing.note_removal_failed(&removal.scope, removal.generation, &e);
+            store.remover.note_removal_failed(&removal.scope, removal.generation, &e);
             let applied = store.storage().applied().covers(&removal.scope, removal.generation);
             assert_eq!(applied, step == "removal.counters", "{step}");
             // The usage stays counted until the removal has deleted everything.
@@ -90,7 +90,7 @@ fn a_failed_step_leaves_the_scope_closed_and_counted_and_can_be_repeated() {
                 assert_eq!(status_of(store, "b"), b, "{step}");
             }
             fail::remove(step);
-            store.removing.remove(&removal).expect(step);
+            store.remover.remove(&removal).expect(step);
             assert_removed(store, &removal, step);
         }
     }
@@ -115,7 +115,7 @@ fn crashed_at(rig: &Rig, step: &'static str, times_before: usize, removal: &Pend
         }
     };
     fail::cfg_callback(step, copy).unwrap();
-    rig.bench.removing.remove(removal).unwrap();
+    rig.bench.remover.remove(removal).unwrap();
     fail::remove(step);
     dir
 }
@@ -131,7 +131,7 @@ fn a_crash_at_any_step_is_followed_by_the_same_removal() {
             assert_eq!(status_of(&store, "a").1, "removing", "{step}");
             // Repeat the removal after a crash at any step, although the daemon would skip that if the store had already
             // recorded the removal as applied.
-            store.removing.remove(&removal).expect(step);
+            store.remover.remove(&removal).expect(step);
             assert_removed(&store, &removal, step);
         }
     }
@@ -145,18 +145,18 @@ fn a_logical_removal_that_fails_at_its_counters_goes_on_counting_the_trash() {
     let store = &rig.bench;
     let removal = Pending { mode: crate::scope::Mode::Logical, ..of_tenant("a", 1) };
     fail::cfg("removal.counters", "return").unwrap();
-    store.removing.remove(&removal).unwrap_err();
+    store.remover.remove(&removal).unwrap_err();
     fail::remove("removal.counters");
     assert!(store.storage().applied().covers(&removal.scope, removal.generation));
     // The removal is recorded as applied, so the daemon would not repeat it. It would only acknowledge it and let the
     // tenant accept writes again.
-    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+    store.remover.open_scope(&removal.scope, removal.generation).unwrap();
     assert_eq!(status_of(store, "a"), (1, "ready", 0, 0));
     let in_trash = bytes_below(&store.path().join("data/.trash"));
     assert!(in_trash > 0);
     assert_eq!(store.quotas.usage(None).0, disk_bytes(store.path()) + in_trash);
     assert_eq!(store.tree.check_index_consistency(), [""; 0]);
-    store.removing.empty_trash().unwrap();
+    store.remover.empty_trash().unwrap();
     assert_sound(store);
 }
 
@@ -172,7 +172,7 @@ fn a_removal_needs_no_room_for_the_trash() {
             std::fs::write(&stranger, "mine").unwrap();
         }
         fail::cfg("removal.trash", "return(enospc)").unwrap();
-        store.removing.remove(&removal).unwrap();
+        store.remover.remove(&removal).unwrap();
         fail::remove("removal.trash");
         assert_removed(store, &removal, &format!("{removal:?}"));
         let kept = usize::from(removal.scope == global(1).scope);
@@ -187,7 +187,7 @@ fn a_logical_removal_deletes_at_once_what_the_next_epoch_needs() {
     let store = &rig.bench;
     let removal = Pending { mode: crate::scope::Mode::Logical, ..of_tenant("a", 1) };
     fail::cfg("removal.epoch", "1*return(enospc)->off").unwrap();
-    store.removing.remove(&removal).unwrap();
+    store.remover.remove(&removal).unwrap();
     assert_removed(store, &removal, "logical");
 }
 
@@ -197,7 +197,7 @@ fn only_a_full_disk_has_records_deleted_where_they_are() {
     let rig = rig();
     let store = &rig.bench;
     fail::cfg("removal.trash", "return").unwrap();
-    store.removing.remove(&of_tenant("a", 1)).unwrap_err();
+    store.remover.remove(&of_tenant("a", 1)).unwrap_err();
     assert_eq!(names_in(&store.path().join("data/t/a")), ["0"]);
     assert_ne!(names_in(&store.path().join("data/t/a/0")), [""; 0]);
 }
@@ -211,10 +211,10 @@ fn failed_attempts_leave_no_empty_directories() {
     std::fs::create_dir(trash.join("1")).unwrap();
     fail::cfg("removal.trash", "return").unwrap();
     for generation in 2..5 {
-        store.removing.remove(&of_tenant("a", generation)).unwrap_err();
+        store.remover.remove(&of_tenant("a", generation)).unwrap_err();
     }
     fail::remove("removal.trash");
-    store.removing.remove(&of_tenant("a", 5)).unwrap();
+    store.remover.remove(&of_tenant("a", 5)).unwrap();
     assert_eq!(names_in(&trash), [""; 0]);
 }
 
@@ -224,12 +224,12 @@ fn a_partial_deletion_is_counted_in_full_and_repeated() {
     let rig = rig();
     let before = status_of(&rig.bench, "a");
     fail::cfg("removal.delete", "2*off->1*return->off").unwrap();
-    rig.bench.removing.remove(&of_tenant("a", 1)).unwrap_err();
+    rig.bench.remover.remove(&of_tenant("a", 1)).unwrap_err();
     assert!(!names_in(&rig.bench.root().join("data/.trash")).is_empty());
     let now = status_of(&rig.bench, "a");
     assert_eq!((now.2, now.3), (before.2, before.3));
     assert!(!rig.bench.storage().applied().covers(&of_tenant("a", 1).scope, of_tenant("a", 1).generation));
-    rig.bench.removing.remove(&of_tenant("a", 1)).unwrap();
+    rig.bench.remover.remove(&of_tenant("a", 1)).unwrap();
     assert_removed(&rig.bench, &of_tenant("a", 1), "after a partial deletion");
 }
 
@@ -242,7 +242,7 @@ fn a_record_that_cannot_be_deleted_is_named() {
         return;
     }
     let removal = Pending { scope: crate::scope::Scope::Tenant(tenant("default")), ..of_tenant("a", 1) };
-    let e = rig.bench.removing.remove(&removal).unwrap_err();
+    let e = rig.bench.remover.remove(&removal).unwrap_err();
     let name = rig.bench.record(b"stubborn").file_name().unwrap().to_string_lossy().into_owned();
     let at = e.to_string();
     assert!(at.contains("data/.trash/1/default@0.") && at.contains(&name), "{at}");
@@ -253,7 +253,7 @@ fn a_record_that_cannot_be_deleted_is_named() {
     assert_eq!(e.errno(), libc::EPERM);
     let trashed = find(&rig.bench.root().join("data/.trash"), &name);
     assert!(Command::new("chattr").arg("-i").arg(trashed).status().unwrap().success());
-    rig.bench.removing.remove(&removal).unwrap();
+    rig.bench.remover.remove(&removal).unwrap();
     assert_eq!(names_in(&rig.bench.root().join("data/.trash")), [""; 0]);
 }
 
@@ -308,7 +308,7 @@ fn a_commit_in_progress_finishes_before_anything_is_deleted() {
     fail::cfg_callback("removal.trash", move || seen.store(true, Ordering::SeqCst)).unwrap();
     let remover = std::thread::spawn({
         let store = Arc::clone(&store);
-        move || store.removing.remove(&of_tenant("a", 1))
+        move || store.remover.remove(&of_tenant("a", 1))
     });
     // New writes are refused at once, but the removal goes no further while the stalled write is committing.
     while stage(&store, a, b"later", b"v").is_ok() {
@@ -334,7 +334,7 @@ fn other_tenants_go_on_during_a_removal() {
         let stall = Stall::at(step);
         let remover = std::thread::spawn({
             let store = Arc::clone(&store);
-            move || store.removing.remove(&of_tenant("a", 1))
+            move || store.remover.remove(&of_tenant("a", 1))
         });
         stall.came.recv().unwrap();
         put_in(&store, b, b"new", &[3; 9000]).expect(step);
@@ -343,14 +343,14 @@ fn other_tenants_go_on_during_a_removal() {
         assert_eq!(read(&store, id).unwrap(), [3; 9000], "{step}");
         store.namespace.unlink(b, b"link").expect(step);
         store.editor.truncate(id, 10).expect(step);
-        assert!(store.evicting.evict(id, crate::store::counters::Reason::Command).expect(step), "{step}");
+        assert!(store.evictor.evict(id, crate::store::counters::Reason::Command).expect(step), "{step}");
         assert_eq!(status_of(&store, "b").1, "ready", "{step}");
         let a = store.tree.tenant_node(&tenant("a")).unwrap();
         assert_eq!(put_in(&store, a, b"k", b"v").unwrap_err().kind(), Kind::Busy, "{step}");
         assert_eq!(store.tree.check_index_consistency(), [""; 0], "{step}");
         stall.release();
         remover.join().unwrap().unwrap();
-        store.removing.open_scope(&of_tenant("a", 1).scope, of_tenant("a", 1).generation).unwrap();
+        store.remover.open_scope(&of_tenant("a", 1).scope, of_tenant("a", 1).generation).unwrap();
         assert_sound(&store);
     }
 }
@@ -369,7 +369,7 @@ fn eviction_goes_on_during_another_tenants_stalled_removal() {
     let stall = Stall::at("removal.delete");
     let remover = std::thread::spawn({
         let store = Arc::clone(&store);
-        move || store.removing.remove(&of_tenant("a", 1))
+        move || store.remover.remove(&of_tenant("a", 1))
     });
     stall.came.recv().unwrap();
     for n in 0..40_u8 {
@@ -382,7 +382,7 @@ fn eviction_goes_on_during_another_tenants_stalled_removal() {
     assert_eq!(store.tree.check_index_consistency(), [""; 0]);
     stall.release();
     remover.join().unwrap().unwrap();
-    store.removing.open_scope(&of_tenant("a", 1).scope, of_tenant("a", 1).generation).unwrap();
+    store.remover.open_scope(&of_tenant("a", 1).scope, of_tenant("a", 1).generation).unwrap();
     assert_sound(&store);
 }
 
@@ -393,15 +393,15 @@ fn a_removal_ends_where_it_is_when_the_store_closes() {
     let stall = Stall::at("removal.delete");
     let remover = std::thread::spawn({
         let store = Arc::clone(&rig.bench);
-        move || store.removing.remove(&of_tenant("a", 1)).map_err(|e| e.kind())
+        move || store.remover.remove(&of_tenant("a", 1)).map_err(|e| e.kind())
     });
     stall.came.recv().unwrap();
-    rig.bench.removing.stop_removals();
+    rig.bench.remover.stop_removals();
     stall.release();
     assert_eq!(remover.join().unwrap(), Err(Kind::Busy));
     rig.bench.drop_store();
     let store = open_pending(&rig.bench.root(), &[of_tenant("a", 1)]);
-    store.removing.remove(&of_tenant("a", 1)).unwrap();
+    store.remover.remove(&of_tenant("a", 1)).unwrap();
     assert_removed(&store, &of_tenant("a", 1), "after a stop");
 }
 
@@ -427,14 +427,14 @@ fn what_is_left_when_a_removal_looks_again_is_no_success() {
         let before = status_of(store, "a");
         let root = rig.bench.root();
         fail::cfg_callback("removal.verify", move || plant(&root)).unwrap();
-        let e = store.removing.remove(&removal).expect_err(what);
+        let e = store.remover.remove(&removal).expect_err(what);
         fail::remove("removal.verify");
         assert_eq!(e.kind(), Kind::NotEmpty, "{what}: {e}");
         assert!(e.to_string().contains(what), "{what}: {e}");
         assert!(!store.storage().applied().covers(&removal.scope, removal.generation), "{what}");
         let now = status_of(store, "a");
         assert_eq!((now.1, now.2, now.3), ("removing", before.2, before.3), "{what}");
-        store.removing.remove(&removal).expect(what);
+        store.remover.remove(&removal).expect(what);
         assert_removed(store, &removal, what);
     }
 }
@@ -450,12 +450,12 @@ fn a_staged_value_that_is_left_is_no_success() {
     let name = names_in(&staging).pop().unwrap();
     let again = staging.join(&name);
     fail::cfg_callback("removal.verify", move || std::fs::write(&again, "left").unwrap()).unwrap();
-    let e = store.removing.remove(&removal).unwrap_err();
+    let e = store.remover.remove(&removal).unwrap_err();
     fail::remove("removal.verify");
     assert_eq!(e.kind(), Kind::NotEmpty, "{e}");
     assert!(e.to_string().contains(&format!("data/.staging/{name}")), "{e}");
     assert!(!store.storage().applied().covers(&removal.scope, removal.generation));
-    store.removing.remove(&removal).unwrap();
+    store.remover.remove(&removal).unwrap();
     assert_removed(store, &removal, "with a staged value");
     drop(staged);
 }
@@ -470,7 +470,7 @@ fn after_a_crash_the_trash_of_a_pending_removal_counts_for_its_own_tenant() {
     };
     let before = usage(bench);
     fail::cfg("removal.delete", "return").unwrap();
-    bench.removing.remove(&global(1)).unwrap_err();
+    bench.remover.remove(&global(1)).unwrap_err();
     bench.drop_store();
     assert_eq!(disk_bytes(&bench.root()), 0, "every record is in the trash");
     assert_eq!(usage(&open_pending(&bench.root(), &[global(1)])), before);

@@ -256,7 +256,7 @@ fn a_large_directory_is_renamed_while_it_is_used() {
     assert_eq!(tree(&bench), found);
     bench.close_and_reopen();
     assert_eq!(tree(&bench), found);
-    bench.mover.advance_all_directory_renames(usize::MAX, TimeSlice::endless());
+    bench.mover.advance_all_directory_renames(usize::MAX, Turn::endless());
     assert!(is_settled(&bench));
     assert_eq!(tree(&bench), found);
     bench.sound();
@@ -265,13 +265,8 @@ fn a_large_directory_is_renamed_while_it_is_used() {
 #[test]
 fn a_directory_with_keys_that_no_path_spells_keeps_its_name() {
     let bench = rig();
-    put_in(
-        &bench,
-        bench.tree.directory_for_non_path_keys(&Tenant::default_tenant()).unwrap(),
-        b"from//k",
-        b"apart",
-    )
-    .unwrap();
+    put_in(&bench, bench.tree.pathless_dir(&Tenant::default_tenant()).unwrap(), b"from//k", b"apart")
+        .unwrap();
     let before = tree(&bench);
     assert_eq!(rename(&bench, b"from", b"new").unwrap_err().kind(), Kind::CrossTenant);
     assert_eq!(rename(&bench, b"from", b"from").map_err(|e| e.kind()), Ok(()));
@@ -281,8 +276,8 @@ fn a_directory_with_keys_that_no_path_spells_keeps_its_name() {
 
 fn clear(store: &Store) {
     let removal = of_tenant("default", 1);
-    store.removing.remove(&removal).unwrap();
-    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+    store.remover.remove(&removal).unwrap();
+    store.remover.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 fn noted(store: &Store) -> Option<Vec<u8>> {

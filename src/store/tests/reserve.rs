@@ -32,12 +32,12 @@ fn others_never_take_a_tenant_below_its_reserve() {
         }
         assert_eq!(names_of(&bench, t), ["y", "z"], "{policy:?}");
         assert_eq!(names(&bench), ["k18", "k19"], "{policy:?}");
-        bench.evicting.evict_to_percent(0);
+        bench.evictor.evict_to_percent(0);
         assert_eq!((names_of(&bench, t).len(), names(&bench).len()), (2, 0), "{policy:?}");
         bench.sound();
         // Without the reserve, t's keys are evicted like any others.
         bench.set_tenant_reserve(&tenant("t"), None).unwrap();
-        bench.evicting.evict_to_percent(0);
+        bench.evictor.evict_to_percent(0);
         assert_eq!(names_of(&bench, t), [""; 0], "{policy:?}");
         bench.sound();
     }
@@ -175,7 +175,7 @@ fn protected_keys_are_stepped_over_once() {
     bench.close_and_reopen();
     let t = bench.tree.tenant_node(&tenant("t")).unwrap();
     bench.set_tenant_reserve(&tenant("t"), None).unwrap();
-    bench.evicting.evict_to_percent(99);
+    bench.evictor.evict_to_percent(99);
     assert!(bench.records.child(t, b"0000").is_some() && bench.records.child(t, b"0002").is_none());
     bench.sound();
 }
@@ -204,7 +204,7 @@ fn a_leaving_victim_takes_its_shadow_from_the_reserve() {
     let mut index = bench.index.lock();
     let number = index.at(victim.slot()).tenant;
     let key = index.key_of(victim.slot()).unwrap();
-    index.add_outdated_legacy_files(number, key, VALUE_BYTES);
+    index.add_shadow(number, key, VALUE_BYTES);
     assert!(!index.is_protected_by_reserve(other.slot()));
     index.begin_eviction(victim, crate::store::base::index::waiting::PutQueuePosition::LAST);
     assert!(index.is_protected_by_reserve(other.slot()));

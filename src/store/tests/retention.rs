@@ -15,7 +15,7 @@ const HOUR: u64 = 3600;
 fn wait(store: &Store, seconds: u64) {
     TEST_CLOCK_ADVANCE_SECONDS.fetch_add(seconds as u32, Ordering::Relaxed);
     let _idle = store.keeper.keeper_rounds.lock();
-    while store.lifetimes.end_due_retentions(TimeSlice::endless()).is_zero() {}
+    while store.lifetimes.end_due_retentions(Turn::endless()).is_zero() {}
 }
 
 fn id_of(store: &Store, name: &[u8]) -> NodeId {
@@ -56,10 +56,10 @@ fn a_deadline_only_grows_and_its_end_deletes_nothing() {
     assert!(!bench.records.is_pinned(a), "a copy of its pin would have no end");
     bench.attributes.set_retention(pinned, 0).unwrap();
     wait(&bench, HOUR);
-    assert_eq!(bench.evicting.evict_to_percent(0), 0);
+    assert_eq!(bench.evictor.evict_to_percent(0), 0);
     wait(&bench, HOUR + 1);
     assert_eq!((names(&bench).len(), minutes(&bench, b"a")), (2, None));
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!(names(&bench), ["p"]);
     bench.sound();
 }
@@ -76,11 +76,11 @@ fn a_time_to_live_waits_for_the_end_of_the_retention() {
         .attributes
         .set_attr(id, &SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime })
         .unwrap();
-    while bench.evicting.scan_deadlines_and_delete_expired(TimeSlice::endless()).is_zero() {}
+    while bench.evictor.scan_deadlines_and_delete_expired(Turn::endless()).is_zero() {}
     assert!(get(&bench, b"a").is_some());
     wait(&bench, HOUR + 1);
     assert_eq!(bench.attributes.set_retention(id, HOUR).unwrap_err().kind(), Kind::NotFound);
-    bench.evicting.scan_deadlines_and_delete_expired(TimeSlice::endless());
+    bench.evictor.scan_deadlines_and_delete_expired(Turn::endless());
     assert_eq!(names(&bench), [""; 0]);
 }
 
@@ -114,7 +114,7 @@ fn retentions_survive_every_kind_of_restart() {
     bench.close().unwrap();
     TEST_CLOCK_ADVANCE_SECONDS.fetch_add(HOUR as u32 + 1, Ordering::Relaxed);
     bench.reopen();
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!(names(&bench), ["d", "c"]);
 }
 
@@ -170,7 +170,7 @@ fn a_put_passes_a_quota_rather_than_fail_for_retained_keys() {
         put(&bench, b"large", &VALUE.repeat(11)).unwrap();
         let (values, refusal) = if of_tenant { (13, Kind::TenantQuota) } else { (17, Kind::NoSpace) };
         assert_eq!(put(&bench, b"too large", &VALUE.repeat(values)).unwrap_err().kind(), refusal);
-        bench.evicting.evict_to_watermarks();
+        bench.evictor.evict_to_watermarks();
         assert_eq!(names(&bench).len(), retained);
         bench.sound();
     }
@@ -230,7 +230,7 @@ fn retentions_take_no_room_from_an_edit() {
     assert!(retain_all_that_fit(&bench, bench.make_own_tenant(b"t", 0o755).unwrap(), &VALUE) > 0);
     let beside_pin = 1024 * KIB - bench.index.lock().counted_bytes(pinned);
     assert_eq!(
-        [plain, retained, pinned].map(|id| bench.capacity.max_bytes_for_in_place_edit(id)),
+        [plain, retained, pinned].map(|id| bench.allocator.max_bytes_for_in_place_edit(id)),
         [beside_pin, beside_pin, 1024 * KIB]
     );
 }

@@ -111,10 +111,10 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
     bench.editor.enforce_limits_at_edit_close(id, &file).unwrap();
     // A write that goes through the daemon is refused in advance.
     assert_eq!(
-        bench.capacity.check_edit_growth_or_evict_value(id, &file, 0..1500 << 10, false).unwrap_err().kind(),
+        bench.allocator.check_edit_growth_or_evict_value(id, &file, 0..1500 << 10, false).unwrap_err().kind(),
         Kind::TenantQuota
     );
-    bench.capacity.check_edit_growth_or_evict_value(id, &file, 0..200 << 10, false).unwrap();
+    bench.allocator.check_edit_growth_or_evict_value(id, &file, 0..200 << 10, false).unwrap();
     assert!(bench.records.is_pinned(id));
     // A passthrough write cannot be refused. The value is kept but unpinned, and the close fails.
     (&*file).write_all(&vec![8; 1500 << 10]).unwrap();
@@ -138,7 +138,7 @@ fn pinned_values_are_never_evicted() {
     put(&bench, b"d", &VALUE).unwrap();
     put(&bench, b"e", &VALUE).unwrap();
     assert_eq!(names(&bench), ["a", "c", "d", "e"]);
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!(names(&bench), ["a"]);
     bench.sound();
 }
@@ -161,7 +161,7 @@ fn a_quota_below_what_is_pinned_is_refused() {
         (256 * KIB, None)
     );
     bench.set_tenant_quota(&default, Some(150 * KIB)).unwrap();
-    bench.evicting.evict_to_watermarks();
+    bench.evictor.evict_to_watermarks();
     assert_eq!(names(&bench), ["a", "b"]);
     bench.sound();
 }
@@ -245,10 +245,10 @@ fn values_that_are_being_edited_are_no_victims() {
     let bench = three();
     let a = bench.records.child(default_dir(&bench), b"a").unwrap();
     let (file, _) = bench.begin_changing_edit(a).unwrap().unwrap();
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!(names(&bench), ["a"]);
     bench.editor.end_edit(a, &file).unwrap();
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     bench.sound();
 }
@@ -258,7 +258,7 @@ fn readers_of_an_evicted_value_finish() {
     let bench = three();
     let a = bench.records.child(default_dir(&bench), b"a").unwrap();
     let mut file = bench.reader.open_value(a, None, ReadFrom::PageCache).unwrap().unwrap().file;
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).unwrap();
     assert_eq!((bytes, get(&bench, b"a")), (VALUE.to_vec(), None));
@@ -330,7 +330,7 @@ fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let large = vec![1; 21 * one as usize];
     assert_eq!(put_in(&bench, node, b"z", &large).unwrap_err().kind(), Kind::TenantQuota);
     assert_eq!((bench.quotas.usage(None).1, inline()), (98, 4));
-    bench.evicting.evict_to_watermarks();
+    bench.evictor.evict_to_watermarks();
     assert!(bench.quotas.usage(Some(&tenant("t"))).0 <= 20 * one && bench.quotas.usage(None).0 <= 40 * one);
     put_in(&bench, node, b"z", &VALUE).unwrap();
     assert!(bench.quotas.usage(Some(&tenant("t"))).0 <= 20 * one);
@@ -362,22 +362,22 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     bench.watch.sample_writes();
     assert_eq!((names(&bench).len(), bench.quotas.usage(None).0), (2, used), "it fits, and grows");
     assert_eq!(bench.reporter.status().staged_bytes, 128 * KIB - used / 2);
-    bench.capacity.require_edited_value_within_quota(a).unwrap();
+    bench.allocator.require_edited_value_within_quota(a).unwrap();
     (&*second).write_all(&vec![1; 320 * 1024]).unwrap();
     bench.watch.sample_writes();
-    assert_eq!(bench.capacity.require_edited_value_within_quota(a).unwrap_err().kind(), Kind::NoSpace);
+    assert_eq!(bench.allocator.require_edited_value_within_quota(a).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(names(&bench), ["b"]);
     while crate::os::stat(&*file).unwrap().size_bytes > 0 {
         std::thread::yield_now();
     }
     bench.editor.end_edit(a, &file).unwrap();
     assert_eq!(
-        bench.capacity.require_edited_value_within_quota(a).unwrap_err().kind(),
+        bench.allocator.require_edited_value_within_quota(a).unwrap_err().kind(),
         Kind::NoSpace,
         "the other is not told yet"
     );
     bench.editor.end_edit(a, &second).unwrap();
-    bench.capacity.require_edited_value_within_quota(a).unwrap();
+    bench.allocator.require_edited_value_within_quota(a).unwrap();
     assert!(bench.writes.mark_sampler_idle_if_no_writes(), "nobody edits it");
     assert_eq!(
         bench.counters.evictions[crate::store::counters::Reason::Overgrown as usize].load(Ordering::Relaxed),
@@ -399,7 +399,7 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
         put_in(&bench, node, name, &VALUE).unwrap();
     }
     bench.set_tenant_quota(&tenant("t"), Some(64 * KIB)).unwrap();
-    bench.evicting.evict_to_watermarks();
+    bench.evictor.evict_to_watermarks();
     assert_eq!((names(&bench).len(), bench.quotas.usage(Some(&tenant("t"))).1), (4, 1));
     bench.sound();
 }
@@ -529,7 +529,7 @@ fn the_watermarks_leave_what_was_published_last() {
             bench.hits.record_use_and_count_hit(id, None);
         }
         put(&bench, b"large", &[1; 400 * 1024]).unwrap();
-        bench.evicting.evict_to_watermarks();
+        bench.evictor.evict_to_watermarks();
         let left = names(&bench);
         assert!(left.iter().any(|name| name == "large"), "{policy:?}: {left:?}");
         assert!(bench.quotas.usage(None).0 <= 512 * KIB, "{policy:?}: {left:?}");
@@ -545,7 +545,7 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
     bench.set_tenant_quota(&tenant("t"), Some(80 * KIB)).unwrap();
     put_in(&bench, node, b"only", &VALUE).unwrap();
     put(&bench, b"newer", b"x").unwrap();
-    bench.evicting.evict_to_watermarks();
+    bench.evictor.evict_to_watermarks();
     assert!(bench.records.child(node, b"only").is_some());
 }
 
@@ -560,7 +560,7 @@ fn a_publication_waits_for_the_room_that_another_has_reserved() {
         key: true,
         is_content: true,
     };
-    let other = bench.capacity.reserve(&tenant_epoch, needs, None).unwrap().into_staged_value_reservation();
+    let other = bench.allocator.reserve(&tenant_epoch, needs, None).unwrap().into_staged_value_reservation();
     let store = Arc::clone(&bench);
     let other = std::sync::Mutex::new(Some(other));
     let end_other = move || {
@@ -578,7 +578,7 @@ fn a_victim_stays_if_it_was_pinned_or_opened_for_writing_since_it_was_chosen() {
     let victims = [b"a", b"b", b"c"].map(|name| bench.records.child(default_dir(&bench), name).unwrap());
     pin(&bench, b"a");
     let _edit = bench.begin_changing_edit(victims[1]).unwrap().unwrap();
-    assert_eq!(victims.map(|id| bench.evicting.evict(id, Reason::Quota).unwrap()), [false, false, true]);
+    assert_eq!(victims.map(|id| bench.evictor.evict(id, Reason::Quota).unwrap()), [false, false, true]);
     assert_eq!(names(&bench), ["a", "b"]);
 }
 

@@ -66,7 +66,7 @@ fn put_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) -> Option<Epoch> {
     let put = when_open(|| {
         let mut staged = stage(store, dir, name, &VALUE)?;
         when_open(|| store.writer.publish(&mut staged, false))?;
-        Ok(staged.home().epoch)
+        Ok(staged.tenant_epoch().epoch)
     });
     match put {
         Err(e) if e.kind() == Kind::Stale => None,
@@ -149,13 +149,13 @@ fn put_beside_removal(store: &Arc<Store>, remove: fn(&Arc<Store>, &Pending), wir
         read_beside(store, dir, b"late");
         store.namespace.unlink(dir, b"late").unwrap();
     }
-    store.removing.empty_trash().unwrap();
+    store.remover.empty_trash().unwrap();
     assert_whole(store);
 }
 
 fn remove_and_open(store: &Arc<Store>, removal: &Pending) {
-    store.removing.remove(removal).unwrap();
-    store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+    store.remover.remove(removal).unwrap();
+    store.remover.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn a_lease_that_no_removal_waits_for_is_found() {
         let tenant_epoch = store.records.tenant_epoch_of(default_dir(store)).unwrap();
         let tenant_epoch = tenant_epoch.with_fence(Fence::new(tenant_epoch.epoch));
         let number = tenant_epoch.number;
-        store.index.lock().change_tenant(number, |tenant| tenant.home = Arc::new(tenant_epoch));
+        store.index.lock().change_tenant(number, |tenant| tenant.tenant_epoch = Arc::new(tenant_epoch));
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -189,10 +189,10 @@ fn a_scope_that_is_opened_too_early_is_found() {
     let open_early = |store: &Arc<Store>, removal: &Pending| {
         let early = removal.clone();
         let opener =
-            beside(store, move |store| store.removing.open_scope(&early.scope, early.generation).unwrap());
-        store.removing.remove(removal).unwrap();
+            beside(store, move |store| store.remover.open_scope(&early.scope, early.generation).unwrap());
+        store.remover.remove(removal).unwrap();
         opener.join().unwrap();
-        store.removing.open_scope(&removal.scope, removal.generation).unwrap();
+        store.remover.open_scope(&removal.scope, removal.generation).unwrap();
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -246,7 +246,7 @@ fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
         }
         assert_eq!(store.counters.evicted_keys() - before, 1);
         assert_whole(&store);
-        store.evicting.evict_down_to(0);
+        store.evictor.evict_down_to(0);
     });
 }
 
@@ -267,7 +267,7 @@ fn in_every_order_puts_that_cannot_fit_at_once_all_end() {
             put.join().unwrap().unwrap();
         }
         assert_whole(&store);
-        store.evicting.evict_down_to(0);
+        store.evictor.evict_down_to(0);
     });
 }
 
@@ -277,7 +277,7 @@ fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let store = Arc::clone(&bench);
     explore_interleavings(1000, move || {
         puts_beside_eviction(&store, |store| {
-            _ = store.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
+            _ = store.evictor.evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
         })
     });
 }
@@ -522,7 +522,7 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
             beside(&store, move |store| assert!(put_beside(store, from, b"a").is_some())),
             beside(&store, move |store| drop(store.namespace.unlink(from, b"b"))),
             beside(&store, move |store| {
-                _ = store.evicting.evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
+                _ = store.evictor.evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
             }),
         ];
         store.namespace.rename((top, b"from"), (top, b"to"), RenameHow::Replace, None).unwrap();
@@ -562,7 +562,7 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
             store.namespace.unlink(dir, b"k").unwrap();
             store.namespace.remove_dir(top, name).unwrap();
         }
-        store.mover.advance_all_directory_renames(usize::MAX, TimeSlice::endless());
+        store.mover.advance_all_directory_renames(usize::MAX, Turn::endless());
         assert_whole(&store);
     });
 }

@@ -27,6 +27,6 @@ fn a_publication_that_must_fail_is_not_deferred() {
     assert!(bench.writer.reserve_for_deferred_publication(&mut whole, &attr).unwrap());
     torn.doom(&Error::new(Kind::NoSpace, "a write failed"));
     assert!(!bench.writer.reserve_for_deferred_publication(&mut torn, &attr).unwrap());
-    bench.removing.accept_removal(&of_tenant("default", 1));
+    bench.remover.accept_removal(&of_tenant("default", 1));
     assert!(!bench.writer.reserve_for_deferred_publication(&mut removed, &attr).unwrap());
 }

@@ -56,7 +56,7 @@ fn lives(store: &Store, id: NodeId) -> bool {
 /// Runs the background thread's expiry work until nothing is due. Returns the time until it is due again.
 fn keep(store: &Store) -> Duration {
     for _ in 0..1_000 {
-        let next = store.evicting.scan_deadlines_and_delete_expired(TimeSlice::endless());
+        let next = store.evictor.scan_deadlines_and_delete_expired(Turn::endless());
         if next > Duration::ZERO {
             return next;
         }
@@ -102,7 +102,7 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
     let first = bench.records.child(default_dir(&bench), b"k1").unwrap();
     assert!(!lives(&bench, first));
     assert_eq!(
-        bench.evicting.scan_deadlines_and_delete_expired(TimeSlice::endless()),
+        bench.evictor.scan_deadlines_and_delete_expired(Turn::endless()),
         Duration::ZERO,
         "it goes over them in parts"
     );

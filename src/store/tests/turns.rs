@@ -9,8 +9,8 @@ use crate::os::{SetTime, Timespec};
 use crate::store::SetAttr;
 
 /// A time slice so short that a background task handles only one key in it.
-fn shortest() -> TimeSlice {
-    TimeSlice::of(Duration::ZERO)
+fn shortest() -> Turn {
+    Turn::of(Duration::ZERO)
 }
 
 /// A store for 16 values, without background threads. Eviction starts above 12 values and stops at 8.
@@ -31,7 +31,7 @@ fn an_eviction_goes_on_to_the_low_watermark_in_later_turns() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 13);
     let mut keys = Vec::new();
-    while bench.evicting.run_background_eviction_round(shortest()) {
+    while bench.evictor.run_background_eviction_round(shortest()) {
         keys.push(names(&bench).len());
     }
     assert_eq!(keys, [12, 11, 10, 9, 8]);
@@ -41,9 +41,9 @@ fn an_eviction_goes_on_to_the_low_watermark_in_later_turns() {
 fn an_eviction_ends_when_the_quota_is_raised() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 16);
-    assert!(bench.evicting.run_background_eviction_round(shortest()));
+    assert!(bench.evictor.run_background_eviction_round(shortest()));
     bench.quotas.set_quota(BytesOrDiskPercent::Bytes(2048 * KIB)).unwrap();
-    assert!(!bench.evicting.run_background_eviction_round(shortest()));
+    assert!(!bench.evictor.run_background_eviction_round(shortest()));
     assert_eq!(names(&bench).len(), 15);
 }
 
@@ -56,7 +56,7 @@ fn tenants_above_their_watermarks_take_turns() {
         put_values(&bench, dir, 6);
     }
     for _ in 0..2 {
-        assert!(bench.evicting.run_background_eviction_round(shortest()));
+        assert!(bench.evictor.run_background_eviction_round(shortest()));
     }
     assert_eq!(["a", "b"].map(|name| bench.quotas.usage(Some(&tenant(name))).1), [5, 5]);
 }
@@ -73,7 +73,7 @@ fn expiry_goes_on_in_later_turns() {
     }
     bench.set_tenant_ttl(&Tenant::default_tenant(), Some(100)).unwrap();
     for left in [2, 1, 0] {
-        assert_eq!(bench.evicting.scan_deadlines_and_delete_expired(shortest()), Duration::ZERO);
+        assert_eq!(bench.evictor.scan_deadlines_and_delete_expired(shortest()), Duration::ZERO);
         assert_eq!(bench.quotas.usage(None).1, left);
     }
 }

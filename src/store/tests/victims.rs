@@ -111,12 +111,12 @@ fn pinned_keys_are_stepped_over_once() {
     for n in 0..50 {
         put(&bench, format!("{n}").as_bytes(), b"x").unwrap();
     }
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!((names(&bench).len(), bench.counters.evicted_keys()), (200, 50));
     assert_eq!(asked.load(Ordering::Relaxed), 200 + 50);
     let id = bench.records.child(default_dir(&bench), b"pinned77").unwrap();
     bench.attributes.set_pinned(id, false).unwrap();
-    bench.evicting.evict_to_percent(0);
+    bench.evictor.evict_to_percent(0);
     assert_eq!((names(&bench).len(), bench.records.child(default_dir(&bench), b"pinned77")), (199, None));
     bench.sound();
 }
@@ -139,9 +139,9 @@ fn a_key_that_follows_a_pinned_one_can_be_evicted() {
                 .set_pinned(bench.records.child(default_dir(&bench), key.as_bytes()).unwrap(), true)
                 .unwrap();
         }
-        bench.evicting.evict_to_percent(0);
+        bench.evictor.evict_to_percent(0);
         put_by(&bench, b"next", one);
-        bench.evicting.evict_to_percent(0);
+        bench.evictor.evict_to_percent(0);
         assert_eq!(bench.records.child(default_dir(&bench), b"next"), None, "{name:?}");
         assert_eq!(names(&bench).len(), pinned, "{name:?}");
         bench.sound();

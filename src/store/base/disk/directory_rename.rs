@@ -6,7 +6,7 @@ use super::Disk;
 use crate::error::Result;
 use crate::format::renamed_directory::{DirectoryRename, XATTR};
 use crate::os::{self, XattrMode};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 
 impl Disk {
     /// Stores a pending directory rename in the epoch directory's attribute. Removes the attribute instead if the

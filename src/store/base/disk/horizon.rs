@@ -58,7 +58,7 @@ struct LastAndNextSyncTimes {
 }
 
 /// The time up to which published values are on the disk, and the state of the syncs that advance it.
-pub(crate) struct LastSyncTracker {
+pub(crate) struct Horizon {
     times: Mutex<LastAndNextSyncTimes>,
     /// The latest creation time of a value that was published. A sync covers it even if the clock is now earlier.
     newest: Mutex<Timespec>,
@@ -114,14 +114,14 @@ pub(in crate::store) fn is_whole_before_recovery(data: &Dir, file: &File) -> Res
     Ok(attr.named && (is_on_disk || is_in_cache) && os::take_write_error(file).is_none())
 }
 
-impl LastSyncTracker {
+impl Horizon {
     /// Reads the stored time of the last sync, and detects whether the page cache was lost since. `unclean` means that the
     /// last daemon did not stop cleanly.
     pub(in crate::store) fn load_from_disk(
         disk: &Arc<Disk>,
         unclean: bool,
         ended: Option<Arc<EndedRecords>>,
-    ) -> Result<LastSyncTracker> {
+    ) -> Result<Horizon> {
         let data: &Dir = disk.data_dir();
         let text = os::xattr_get(data, LAST_SYNC_TIME_XATTR, 256)?;
         let noted = text.as_deref().and_then(parse_last_sync_xattr);
@@ -150,7 +150,7 @@ impl LastSyncTracker {
         }
         let noted = noted.map(|(at, _)| at);
         let asked = os::xattr_get(data, ASKED_SYNC_TIME_XATTR, 256)?.unwrap_or_default();
-        Ok(LastSyncTracker {
+        Ok(Horizon {
             disk: Arc::clone(disk),
             times: Mutex::new(LastAndNextSyncTimes { noted, next: noted.unwrap_or_default() }),
             newest: Mutex::default(),
@@ -313,7 +313,7 @@ impl LastSyncTracker {
         self.may_be_damaged_by_known_write_error(value, file, attr)
     }
 
-    /// Like [`LastSyncTracker::check_for_writeback_damage`], but considers only the errors reported so far. Makes no system
+    /// Like [`Horizon::check_for_writeback_damage`], but considers only the errors reported so far. Makes no system
     /// call on a sound disk.
     pub(in crate::store) fn may_be_damaged_by_known_write_error(
         &self,
@@ -359,7 +359,7 @@ impl LastSyncTracker {
         self.must_sync_file_born_at(os::born(file)?)
     }
 
-    /// [`LastSyncTracker::must_sync_before_publishing`] for a file that was created at `born`, by its filesystem's clock.
+    /// [`Horizon::must_sync_before_publishing`] for a file that was created at `born`, by its filesystem's clock.
     pub(in crate::store) fn must_sync_file_born_at(&self, born: Timespec) -> Result<bool> {
         self.disk.health().require_working()?;
         if self.disk.syncs_every_change() {
@@ -376,7 +376,7 @@ impl LastSyncTracker {
     }
 
     /// Predicts whether a file created at about the time `created` must be synced before it is published. Unlike
-    /// [`LastSyncTracker::must_sync_before_publishing`], this needs no system call.
+    /// [`Horizon::must_sync_before_publishing`], this needs no system call.
     pub(crate) fn predicts_sync_before_publishing(&self, created: Timespec) -> bool {
         created < self.times.lock().next
     }

@@ -16,7 +16,7 @@ use crate::key::TenantNumber;
 use crate::key::{Digest, Epoch};
 use crate::os::Dir;
 use crate::os::process::descriptor_limit;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::sync::Mutex;
 
 /// Identifies a shard directory among those of all tenants and epochs.

@@ -8,7 +8,7 @@ use super::Disk;
 use crate::config::limits;
 use crate::error::Result;
 use crate::os::{Below, Dir};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 
 /// A name that no record has. Looking it up makes the kernel read the directory.
 const NONEXISTENT_LOOKUP_NAME: &str = "-";

@@ -9,7 +9,7 @@ use crate::format::layout::Shards;
 use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::os::{self, Attr};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 
 /// The location of a key's record within a tenant's epoch directory.
 #[derive(Debug, Clone)]

@@ -3,5 +3,5 @@
 
 pub(in crate::store) mod evidence;
 pub mod fence;
-pub mod home;
 pub mod relocation;
+pub mod tenant_epoch;

@@ -72,7 +72,7 @@ impl Index {
         let (Some(tenant), Ok(key)) = (self.tenants.get(node.tenant.index()), self.key_of(slot)) else {
             return 0;
         };
-        Digest::of(&tenant.home.tenant, key.as_bytes(), node.kind).low()
+        Digest::of(&tenant.tenant_epoch.tenant, key.as_bytes(), node.kind).low()
     }
 
     /// Tells the eviction order that a value was opened or touched.

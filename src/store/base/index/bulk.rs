@@ -298,7 +298,7 @@ impl<'a> BulkLoad<'a> {
     /// Whether a value is listed both at its path and in its tenant's directory for the keys that no path can name.
     fn has_key_twice(&self, listings: &[LoadedDirectoryListing]) -> bool {
         let index = &*self.index;
-        let pathless = listings.iter().filter(|(dir, ..)| index.is_dir_for_non_path_keys(*dir));
+        let pathless = listings.iter().filter(|(dir, ..)| index.is_pathless_dir(*dir));
         pathless.flat_map(|(_, children, _)| children.slots()).any(|slot| {
             let node = index.at(slot);
             let top = index.tenants[node.tenant.index()].node;

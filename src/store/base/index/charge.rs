@@ -17,7 +17,7 @@ impl Index {
     /// Notes that a linked node's record takes this many blocks of 512 bytes.
     pub(in crate::store) fn set_record_blocks(&mut self, id: NodeId, mut blocks: u64) -> Result<()> {
         let node = self.linked(id)?;
-        let tenant_epoch = &self.tenants[node.tenant.index()].home;
+        let tenant_epoch = &self.tenants[node.tenant.index()].tenant_epoch;
         if tenant_epoch.relocation.has_obsolete_records() {
             let digest = RecordPath::new(tenant_epoch, self.key_of(id.slot())?, node.kind).digest;
             blocks += tenant_epoch.relocation.obsolete_record_at_target(digest).map_or(0, |copy| copy.blocks);
@@ -61,7 +61,7 @@ impl Index {
         copy: Option<ObsoleteRecordAtRenameTarget>,
     ) -> Result<()> {
         let node = self.linked(id)?;
-        let relocation = &self.tenants[node.tenant.index()].home.relocation;
+        let relocation = &self.tenants[node.tenant.index()].tenant_epoch.relocation;
         let old_blocks = relocation.obsolete_record_at_target(place.digest).map_or(0, |old| old.blocks);
         let own_blocks = node.blocks.saturating_sub(old_blocks);
         relocation.set_obsolete_record_at_target(place.digest, copy);

@@ -164,9 +164,9 @@ impl Index {
 
     fn check_usage_counters_against_nodes(&self, of_nodes: &RecomputedTotals, found: &mut Vec<String>) {
         let with_hidden = |tenant: &TenantEntry| {
-            let mut sum = of_nodes.tenants.get(&tenant.home.number).copied().unwrap_or_default();
+            let mut sum = of_nodes.tenants.get(&tenant.number()).copied().unwrap_or_default();
             sum.usage.add(tenant.hidden);
-            sum.usage.bytes += self.attached.outdated_file_bytes(tenant.home.number);
+            sum.usage.bytes += self.attached.shadow_bytes(tenant.number());
             sum
         };
         let (sums, served): (Vec<TenantSums>, _) =
@@ -182,7 +182,7 @@ impl Index {
         let keys = |n: u64| format!("{n} keys that take space");
         let pinned = |n: u64| format!("{n} pinned bytes");
         for (sum, tenant) in sums.iter().zip(self.tenants.iter()) {
-            let tenant_has = format!("tenant {} has", tenant.home.tenant);
+            let tenant_has = format!("tenant {} has", tenant.tenant_epoch.tenant);
             differ(&tenant_has, format_usage(sum.usage), format_usage(tenant.usage));
             differ(&tenant_has, keys(sum.keys_with_bytes), keys(self.nonempty_key_count(tenant)));
             differ(&tenant_has, pinned(sum.pinned_bytes), pinned(tenant.pinned_bytes));
@@ -215,7 +215,7 @@ impl Index {
             _ => {}
         }
         found.extend(self.deadlines.check_node_invariants(id, is_key && !node.pinned));
-        if node.state != NodeState::Linked || self.is_dir_for_non_path_keys(slot) {
+        if node.state != NodeState::Linked || self.is_pathless_dir(slot) {
             return;
         }
         if self.entry(node.parent, &node.name) != Some(id) {

@@ -98,7 +98,7 @@ impl Index {
         // A record's key is in an extended attribute, and a longer key may take an extra block. Allow one block for each
         // record that a pending directory rename has yet to give a longer key.
         let lengthened = match evict {
-            TenantEviction::Never => tenant.home.relocation.records_yet_to_get_longer_key(),
+            TenantEviction::Never => tenant.tenant_epoch.relocation.records_yet_to_get_longer_key(),
             TenantEviction::Auto => 0,
         };
         let reserved = tenant.reserved_bytes + lengthened * GRANT_BLOCK_BYTES;

@@ -14,7 +14,7 @@ impl TenantEntry {
     /// Returns whether an accepted removal hides this tenant's keys. One answer holds for all of them: the removal has
     /// closed the tenant to new keys, so every key of the old epoch is older than the removal.
     pub(in crate::store) fn is_hidden_by_removal(&self) -> bool {
-        self.home.fence.closed_towards().is_some_and(|next| self.home.epoch < next)
+        self.tenant_epoch.fence.closed_towards().is_some_and(|next| self.tenant_epoch.epoch < next)
     }
 }
 
@@ -22,7 +22,7 @@ impl Index {
     /// Returns whether a removal has hidden a node. Look-ups miss it, though it stays linked until the removal reaches it.
     pub(in crate::store) fn is_hidden_by_removal(&self, id: NodeId) -> bool {
         let Some(tenant) = self.tenants.get(self.at(id.slot()).tenant.index()) else { return false };
-        id != tenant.node && id != tenant.unspelled && tenant.is_hidden_by_removal()
+        id != tenant.node && id != tenant.pathless && tenant.is_hidden_by_removal()
     }
 
     /// Returns a linked directory's entries, or `None` if a removal has hidden them. Fails if it is hidden itself.

@@ -73,7 +73,7 @@ pub(in crate::store) fn link_recovered_node(
     row: &CompactScannedRecord,
     dir: Option<Directory>,
 ) -> Result<NodeId> {
-    let tenant = index.tenant_of(parent)?.home.number;
+    let tenant = index.tenant_of(parent)?.number();
     let above = index.dir(parent)?;
     let attr = above.attr;
     let dirty = above.dirty;

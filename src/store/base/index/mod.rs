@@ -98,7 +98,7 @@ pub struct Index {
     /// The keys that have a time to live.
     pub(in crate::store) deadlines: Deadlines,
     /// The keys that are protected from eviction until a deadline, and their deadlines.
-    pub(in crate::store) retentions: retentions::TimedPinDeadlines,
+    pub(in crate::store) retentions: retentions::Retentions,
     /// The values whose size on disk must be measured again, because the filesystem may free blocks that it allocated
     /// ahead.
     pub(in crate::store) recounts: recounts::BlockRecountSchedule,
@@ -273,7 +273,7 @@ impl Index {
         let place = replaced.map(|old| self.at(old.slot())).filter(is_here).map(|old| old.cookie);
         let place = place.or_else(|| self.reusable_readdir_cookie(slot));
         if let Some(old) = replaced {
-            self.mark_legacy_files_outdated(old)?;
+            self.make_shadow(old)?;
             self.unlink_for_later(old, now)?;
         }
         let dir = self.dir_mut(parent)?;
@@ -401,11 +401,11 @@ impl Index {
         let pinned = self.is_pinned_for_ever(id);
         let dir = node.dir.as_ref().map(|d| Directory::new(d.attr, d.recorded));
         let life = self.deadlines.expiry_data_of(id);
-        let until = self.pinned_until(id);
+        let until = self.retained_until(id);
         let copy = self.add_pending(parent, name, tenant, kind, dir);
         self.link(copy, blocks, now)?;
         self.set_pinned(copy, pinned)?;
-        self.set_pinned_until(copy, until)?;
+        self.set_retained_until(copy, until)?;
         if let Some(life) = life {
             self.note_life(copy, life);
         }
@@ -520,7 +520,7 @@ impl Index {
     }
 
     pub(in crate::store) fn nonempty_key_count(&self, tenant: &TenantEntry) -> u64 {
-        self.keys_with_bytes.get(&tenant.home.number).copied().unwrap_or(0)
+        self.keys_with_bytes.get(&tenant.number()).copied().unwrap_or(0)
     }
 
     fn adjust_key_counts(&mut self, slot: Slot, n: i64) {

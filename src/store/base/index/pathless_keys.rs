@@ -1,5 +1,5 @@
 //! Pathless keys: those that no path can name, such as `a//b`, `../a`, or the value `a` beside the value
-//! `a/b`. They come from imports, and are reached through `by-key`. Two exported names call them *unspelled*.
+//! `a/b`. They come from imports, and are reached through `by-key`. Two exported names call them *pathless*.
 //!
 //! Each tenant has a separate directory for its pathless keys, in which an entry's name is the whole key. So a pathless
 //! key works like any other entry. INVARIANT: a key has at most one node. If the directory or value that blocked a key's
@@ -15,7 +15,7 @@ use crate::key::{Key, RecordKind};
 impl Index {
     /// Creates a new tenant's directory for the keys that no path can name. Its parent is the root, so an entry's key is
     /// just its name.
-    pub(in crate::store) fn add_dir_for_non_path_keys(
+    pub(in crate::store) fn add_pathless_dir(
         &mut self,
         number: TenantNumber,
         attr: DirAttr,
@@ -27,8 +27,8 @@ impl Index {
     }
 
     /// Drops the directory that holds the keys which no path can name, of a tenant that is being deleted.
-    pub(in crate::store) fn drop_dir_for_non_path_keys(&mut self, number: TenantNumber) {
-        let id = self.tenants[number.index()].unspelled;
+    pub(in crate::store) fn drop_pathless_dir(&mut self, number: TenantNumber) {
+        let id = self.tenants[number.index()].pathless;
         if let Ok(node) = self.get_mut(id) {
             node.state = NodeState::Pending;
             self.abandon(id);
@@ -36,15 +36,15 @@ impl Index {
     }
 
     /// Returns whether `slot` is a tenant's directory for the keys that no path can name.
-    pub(in crate::store) fn is_dir_for_non_path_keys(&self, slot: crate::store::base::policy::Slot) -> bool {
+    pub(in crate::store) fn is_pathless_dir(&self, slot: crate::store::base::policy::Slot) -> bool {
         let tenant = self.tenants.get(self.at(slot).tenant.index());
-        tenant.is_some_and(|t| t.unspelled == self.id_of(slot))
+        tenant.is_some_and(|t| t.pathless == self.id_of(slot))
     }
 
     /// Whether a tenant has no key and no directory.
     pub(in crate::store) fn is_tenant_empty(&self, number: TenantNumber) -> bool {
         let tenant = &self.tenants[number.index()];
-        [tenant.node, tenant.unspelled].iter().all(|id| self.dir(*id).is_ok_and(|d| d.children.is_empty()))
+        [tenant.node, tenant.pathless].iter().all(|id| self.dir(*id).is_ok_and(|d| d.children.is_empty()))
     }
 
     /// Looks for the key of `name` in `parent` in the other place where its node can be. A key's node is either at its path
@@ -52,7 +52,7 @@ impl Index {
     /// directory, and if `parent` is the flat directory it follows the key's path.
     pub(super) fn find_key_in_alternate_location(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         let number = self.linked(parent).ok()?.tenant;
-        let pathless_dir = self.tenants.get(number.index())?.unspelled;
+        let pathless_dir = self.tenants.get(number.index())?.pathless;
         if parent == pathless_dir {
             let (at, name) = self.parent_and_name_for_key(number, &Key::new(name).ok()?).ok()?;
             return if at == pathless_dir { None } else { self.entry(at.slot(), &name) };
@@ -75,8 +75,8 @@ impl Index {
         key: &Key,
     ) -> Result<(NodeId, Box<[u8]>)> {
         let tenant = &self.tenants[number.index()];
-        let pathless_dir = (tenant.unspelled, Box::from(key.as_bytes()));
-        if self.entry(tenant.unspelled.slot(), key.as_bytes()).is_some() {
+        let pathless_dir = (tenant.pathless, Box::from(key.as_bytes()));
+        if self.entry(tenant.pathless.slot(), key.as_bytes()).is_some() {
             return Ok(pathless_dir);
         }
         let Some(path) = key.path() else { return Ok(pathless_dir) };

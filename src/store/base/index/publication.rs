@@ -61,7 +61,7 @@ impl Index {
             self.set_pinned(id, true)?;
         }
         if value.retained_until.is_some() {
-            self.set_pinned_until(id, value.retained_until)?;
+            self.set_retained_until(id, value.retained_until)?;
         }
         if value.still_open {
             self.add_writers(id, 1)?;

@@ -19,7 +19,7 @@ pub(crate) type RetentionEndUnixSeconds = u32;
 /// The keys that are protected from eviction until a deadline. INVARIANT: each slot is a linked, pinned key, `queue` has it
 /// once, and the usage sums are those of the slots ([`Index::check_retentions`]).
 #[derive(Debug, Default)]
-pub(in crate::store) struct TimedPinDeadlines {
+pub(in crate::store) struct Retentions {
     until: SplitMap<Slot, RetentionEndUnixSeconds>,
     /// For some of the keys, a user who is known to have read permission.
     readers: SplitMap<Slot, Arc<Credentials>>,
@@ -28,9 +28,9 @@ pub(in crate::store) struct TimedPinDeadlines {
     total: Usage,
 }
 
-tables!(TimedPinDeadlines { until, readers, queue, by_tenant });
+tables!(Retentions { until, readers, queue, by_tenant });
 
-impl TimedPinDeadlines {
+impl Retentions {
     /// When a key's protection from eviction ends, if it is protected until a deadline.
     pub(in crate::store) fn of(&self, slot: Slot) -> Option<RetentionEndUnixSeconds> {
         if self.queue.is_empty() { None } else { self.until.get(&slot).copied() }
@@ -108,13 +108,13 @@ impl Index {
     }
 
     /// When a linked node's protection from eviction ends, if it is protected until a deadline.
-    pub(in crate::store) fn pinned_until(&self, id: NodeId) -> Option<RetentionEndUnixSeconds> {
+    pub(in crate::store) fn retained_until(&self, id: NodeId) -> Option<RetentionEndUnixSeconds> {
         self.linked(id).ok().and_then(|_| self.retentions.of(id.slot()))
     }
 
     /// Moves the deadline of a key's timed pin. The pinned totals stay the same. Does nothing if the key has no timed pin.
     pub(in crate::store) fn set_retention_deadline(&mut self, id: NodeId, until: RetentionEndUnixSeconds) {
-        if let Some(old) = self.pinned_until(id) {
+        if let Some(old) = self.retained_until(id) {
             self.retentions.queue.remove(&(old, id.slot()));
             self.retentions.queue.insert((until, id.slot()));
             self.retentions.until.insert(id.slot(), until);
@@ -123,7 +123,7 @@ impl Index {
 
     /// Sets or forgets the user who is known to have read permission for a key that is pinned until a deadline.
     pub(in crate::store) fn cache_read_permission(&mut self, id: NodeId, who: Option<&Arc<Credentials>>) {
-        if self.pinned_until(id).is_none() {
+        if self.retained_until(id).is_none() {
             return;
         }
         if let Some(who) = who {
@@ -142,7 +142,7 @@ impl Index {
     /// Checks the table of pin deadlines against the nodes, and returns a description of the first mismatch.
     pub(super) fn check_retentions(&self) -> Option<String> {
         let table = &self.retentions;
-        let mut sums = TimedPinDeadlines::default();
+        let mut sums = Retentions::default();
         for &(until, slot) in &table.queue {
             let node = self.linked(self.id_of(slot)).ok().filter(|node| node.pinned);
             let Some(node) = node.filter(|_| table.of(slot) == Some(until)) else {

@@ -20,7 +20,7 @@ pub(in crate::store) struct AttachedLegacyDirUsage {
     /// The usage of the values served from the directory.
     pub(in crate::store) served: Usage,
     /// The legacy files that a newer record of their key hides, by tenant number.
-    shadows: BTreeMap<TenantNumber, OutdatedLegacyFileBytes>,
+    shadows: BTreeMap<TenantNumber, Shadows>,
     /// Nodes whose legacy copy is being replaced by a record. They are not evicted meanwhile.
     transactions: Vec<NodeId>,
     /// Whether the attached directory is on another filesystem, so that deleting from it frees no space on the store's
@@ -32,7 +32,7 @@ tables!(AttachedLegacyDirUsage { shadows, transactions });
 
 /// The bytes allocated to one tenant's outdated legacy files: by key, and in all.
 #[derive(Debug, Default)]
-pub(in crate::store) struct OutdatedLegacyFileBytes {
+pub(in crate::store) struct Shadows {
     by_key: BTreeMap<Key, u64>,
     bytes: u64,
 }
@@ -46,13 +46,13 @@ impl AttachedLegacyDirUsage {
     }
 
     /// The bytes allocated to all legacy files that newer records hide, and how many keys have such files.
-    pub(in crate::store) fn outdated_file_usage(&self) -> Usage {
+    pub(in crate::store) fn shadow_usage(&self) -> Usage {
         let all = || self.shadows.values();
         Usage { bytes: all().map(|of| of.bytes).sum(), keys: all().map(|of| of.by_key.len() as u64).sum() }
     }
 
     /// Returns the bytes allocated to one tenant's outdated legacy files.
-    pub(in crate::store) fn outdated_file_bytes(&self, number: TenantNumber) -> u64 {
+    pub(in crate::store) fn shadow_bytes(&self, number: TenantNumber) -> u64 {
         self.shadows.get(&number).map_or(0, |of| of.bytes)
     }
 }
@@ -94,7 +94,7 @@ impl Index {
 
     /// Call it when a record replaces a value that is served from the attached directory: counts the value's legacy files
     /// as outdated from now on. Returns whether the value was attached, and so has legacy files to delete.
-    pub(in crate::store) fn mark_legacy_files_outdated(&mut self, id: NodeId) -> Result<bool> {
+    pub(in crate::store) fn make_shadow(&mut self, id: NodeId) -> Result<bool> {
         if !self.unmark_served_from_legacy_dir(id)? {
             return Ok(false);
         }
@@ -102,7 +102,7 @@ impl Index {
         let number = node.tenant;
         let bytes = node.bytes();
         let key = self.key_of(id.slot())?;
-        self.add_outdated_legacy_files(number, key, bytes);
+        self.add_shadow(number, key, bytes);
         Ok(true)
     }
 
@@ -112,7 +112,7 @@ impl Index {
     }
 
     /// Counts `bytes` of outdated legacy files for `key`.
-    pub(in crate::store) fn add_outdated_legacy_files(&mut self, number: TenantNumber, key: Key, bytes: u64) {
+    pub(in crate::store) fn add_shadow(&mut self, number: TenantNumber, key: Key, bytes: u64) {
         let shadows = self.attached.shadows.entry(number).or_default();
         *shadows.by_key.entry(key).or_default() += bytes;
         shadows.bytes += bytes;
@@ -120,7 +120,7 @@ impl Index {
     }
 
     /// Stops counting a key's outdated legacy files, once they are deleted.
-    pub(in crate::store) fn forget_outdated_legacy_files(&mut self, number: TenantNumber, key: &Key) {
+    pub(in crate::store) fn forget_shadow(&mut self, number: TenantNumber, key: &Key) {
         if let Some(shadows) = self.attached.shadows.get_mut(&number)
             && let Some(bytes) = shadows.by_key.remove(key)
         {
@@ -130,16 +130,13 @@ impl Index {
     }
 
     /// Returns whether `key` has outdated legacy files.
-    pub(in crate::store) fn has_outdated_legacy_files(&self, number: TenantNumber, key: &Key) -> bool {
+    pub(in crate::store) fn has_shadow(&self, number: TenantNumber, key: &Key) -> bool {
         self.attached.shadows.get(&number).is_some_and(|of| of.by_key.contains_key(key))
     }
 
     /// Counts a tenant's outdated legacy files as hidden usage, because a removal is about to delete them.
     /// Returns their list, which the caller drops after it has released the lock.
-    pub(in crate::store) fn hide_outdated_legacy_files(
-        &mut self,
-        number: TenantNumber,
-    ) -> OutdatedLegacyFileBytes {
+    pub(in crate::store) fn hide_shadows(&mut self, number: TenantNumber) -> Shadows {
         let shadows = self.attached.shadows.remove(&number).unwrap_or_default();
         self.adjust_usage_for_legacy_bytes(number, 0, shadows.bytes);
         self.count_hidden(number, Usage { bytes: shadows.bytes, keys: 0 });

@@ -11,7 +11,7 @@ use crate::format::renamed_directory::DirectoryRename;
 use crate::key::TenantNumber;
 use crate::key::{Key, RecordKind};
 use crate::os::Timespec;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 
 /// A snapshot of an empty directory, from which it can be linked again.
 pub(in crate::store) struct EmptyDirectorySnapshot {
@@ -24,12 +24,12 @@ pub(in crate::store) struct EmptyDirectorySnapshot {
 
 impl CheckedIndexLock {
     /// Fails if a directory rename would affect a key that no path can name, which the index keeps outside the tree.
-    pub(in crate::store) fn refuse_rename_of_non_path_keys(
+    pub(in crate::store) fn refuse_rename_of_pathless_keys(
         &self,
         number: TenantNumber,
         rename: &DirectoryRename,
     ) -> Result<()> {
-        let pathless_dir = self.lock().tenants[number.index()].unspelled;
+        let pathless_dir = self.lock().tenants[number.index()].pathless;
         let moves = rename.moves()?;
         let is_affected = |node: &Node| {
             let is_met = |key: &Key, is_directory| match node.name.strip_prefix(key.as_bytes()) {

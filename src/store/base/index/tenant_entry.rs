@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use crate::config::{TenantEviction, Writes};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::key::TenantNumber;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::policy::node_id::NodeId;
 
 /// A tenant's nodes, usage and limits.
 #[derive(Debug)]
 pub struct TenantEntry {
     /// The tenant's name, current epoch and directories.
-    pub home: Arc<TenantEpoch>,
+    pub tenant_epoch: Arc<TenantEpoch>,
     /// The node of the tenant's directory.
     pub node: NodeId,
     /// The directory that holds the tenant's keys that no path can name, such as `a//b`.
-    pub unspelled: NodeId,
+    pub pathless: NodeId,
     /// The tenant's bytes and keys.
     pub usage: Usage,
     /// The part of `usage` that a removal has hidden and not yet deleted.
@@ -40,6 +41,10 @@ pub struct TenantEntry {
 }
 
 impl TenantEntry {
+    pub(crate) fn number(&self) -> TenantNumber {
+        self.tenant_epoch.number
+    }
+
     /// Returns the bytes that count against the tenant's quota: its usage without the values that a removal has hidden.
     pub fn charged_bytes(&self) -> u64 {
         self.usage.bytes - self.hidden.bytes

@@ -47,7 +47,7 @@ impl Index {
 
     /// Adds a tenant under the number in its `TenantEpoch`.
     pub(in crate::store) fn add_tenant(&mut self, entry: TenantEntry) {
-        let number = entry.home.number;
+        let number = entry.number();
         match self.tenant_numbers.free.remove(&number) {
             true => self.tenants[number.index()] = entry,
             false => self.tenants.push(entry),
@@ -64,7 +64,7 @@ impl Index {
     pub(in crate::store) fn drop_removed_tenants(&mut self) {
         let TenantNumberAllocator { nodes, removed, .. } = &mut self.tenant_numbers;
         let is_unused = |number: &mut TenantNumber| {
-            let TenantEntry { home: tenant_epoch, usage, reserved_bytes, .. } = &self.tenants[number.index()];
+            let TenantEntry { tenant_epoch, usage, reserved_bytes, .. } = &self.tenants[number.index()];
             // Operations in progress and the tenant's earlier epochs each hold a reference to `fence`, so its reference
             // count shows whether any remain.
             let is_referenced =

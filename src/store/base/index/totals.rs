@@ -1,7 +1,7 @@
 //! The index's totals and tables, as the store's components may read and change them.
 
 use super::directory_tally::DirectoryTally;
-use super::retentions::TimedPinDeadlines;
+use super::retentions::Retentions;
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeId, NodeTable};
 use crate::key::TenantNumber;
@@ -96,7 +96,7 @@ impl Index {
     }
 
     /// The eviction order, which one thread walks, and the tables that other threads read meanwhile.
-    pub(in crate::store) fn parts_for_checkpoint(&mut self) -> (&NodeTable, &mut Order, &TimedPinDeadlines) {
+    pub(in crate::store) fn parts_for_checkpoint(&mut self) -> (&NodeTable, &mut Order, &Retentions) {
         (&self.nodes, &mut self.order, &self.retentions)
     }
 

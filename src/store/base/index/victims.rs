@@ -99,7 +99,7 @@ impl Index {
     }
 
     /// Protects a linked key from eviction until `until`, or for `None` ends that protection. A permanent pin stays.
-    pub(in crate::store) fn set_pinned_until(
+    pub(in crate::store) fn set_retained_until(
         &mut self,
         id: NodeId,
         until: Option<RetentionEndUnixSeconds>,
@@ -287,7 +287,7 @@ impl Index {
             return tenant.and_then(find_in);
         }
         let with_surplus = |t: &&TenantEntry| !t.never_evicts() && t.charged_bytes() >= t.reserve_bytes;
-        self.tenants.iter().filter(with_surplus).find_map(|t| find_in(t.home.number))
+        self.tenants.iter().filter(with_surplus).find_map(|t| find_in(t.number()))
     }
 
     /// Returns whether evicting a key would take its tenant below its reserve.
@@ -309,6 +309,6 @@ impl Index {
 
     /// Whether a removal in progress has closed the tenant to changes.
     pub(in crate::store) fn is_tenant_closed_by_removal(&self, number: TenantNumber) -> bool {
-        self.tenants.get(number.index()).is_some_and(|t| t.home.fence.closed_towards().is_some())
+        self.tenants.get(number.index()).is_some_and(|t| t.tenant_epoch.fence.closed_towards().is_some())
     }
 }

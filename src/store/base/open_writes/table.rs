@@ -11,7 +11,7 @@ use crate::config::limits;
 use crate::error::Kind;
 use crate::key::TenantNumber;
 use crate::store::base::disk::checksum::{ChecksumBeforeEdit, ChecksumComputedWithoutLock, StatedChecksum};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 use crate::store::base::threads::worker::WakeSignal;
 use crate::sync::Mutex;

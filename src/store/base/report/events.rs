@@ -117,11 +117,11 @@ impl StoreEventChannels {
         while at != tenant.node {
             let parent = index.parent_of(index.get(at).ok()?);
             // Keys without a path are listed in `by-key`, under the permissions of the tenant's directory.
-            at = if parent == tenant.unspelled { tenant.node } else { parent };
+            at = if parent == tenant.pathless { tenant.node } else { parent };
             let dir = &index.dir(at).ok()?.attr;
             directories.push((at, Attr { mode: dir.mode, uid: dir.uid, gid: dir.gid, ..Attr::default() }));
         }
-        let tenant = tenant.home.tenant.clone();
+        let tenant = tenant.tenant_epoch.tenant.clone();
         let key = index.key_of(node.slot()).ok()?;
         Some(EventsFileEntry::Evicted(EvictedKeyEvent { node, tenant, key, reason, directories }))
     }

@@ -7,28 +7,28 @@ const TIME_SLICE_LENGTH: Duration = Duration::from_millis(100);
 
 /// The time that one periodic background task may take. The task handles at least one key, and checks the time after each.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct TimeSlice {
+pub(in crate::store) struct Turn {
     length: Duration,
     begun: Instant,
 }
 
-impl TimeSlice {
-    pub(in crate::store) fn begin() -> TimeSlice {
-        TimeSlice::of(TIME_SLICE_LENGTH)
+impl Turn {
+    pub(in crate::store) fn begin() -> Turn {
+        Turn::of(TIME_SLICE_LENGTH)
     }
 
     /// A time slice that never ends, for a caller that has no other task to run.
-    pub(in crate::store) fn endless() -> TimeSlice {
-        TimeSlice::of(Duration::MAX)
+    pub(in crate::store) fn endless() -> Turn {
+        Turn::of(Duration::MAX)
     }
 
-    pub(in crate::store) fn of(length: Duration) -> TimeSlice {
-        TimeSlice { length, begun: Instant::now() }
+    pub(in crate::store) fn of(length: Duration) -> Turn {
+        Turn { length, begun: Instant::now() }
     }
 
     /// Begins another time slice of the same length.
-    pub(in crate::store) fn restart(self) -> TimeSlice {
-        TimeSlice::of(self.length)
+    pub(in crate::store) fn restart(self) -> Turn {
+        Turn::of(self.length)
     }
 
     pub(in crate::store) fn time_left(self) -> Duration {

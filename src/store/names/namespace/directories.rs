@@ -15,8 +15,8 @@ use crate::key::{Key, RecordKind};
 use crate::os::Timespec;
 use crate::store::base::disk::AppliedDiskChange;
 use crate::store::base::disk::owner::Owner;
-use crate::store::base::epoch::home::TenantEpoch;
 use crate::store::base::epoch::relocation::DirectoryRenamePlan;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::base::index::subtree::EmptyDirectorySnapshot;
 use crate::store::base::index::{NodeId, ROOT};
@@ -112,7 +112,7 @@ impl NamespaceEditor {
             Some(_) => Target::ExchangedValue,
         };
         let rename = DirectoryRename { from: from.clone(), to: to.clone(), target, moves_done: 0 };
-        self.base.index.refuse_rename_of_non_path_keys(tenant_epoch.number, &rename)?;
+        self.base.index.refuse_rename_of_pathless_keys(tenant_epoch.number, &rename)?;
         let mut plan = DirectoryRenamePlan::new(rename.clone())?;
         self.add_subtree_to_rename_plan(tenant_epoch, &mut plan, id, from, to)?;
         if let Some(other) = exchanged {

@@ -56,6 +56,6 @@ impl NamespaceEditor {
     /// while the disk has failed, since the name may then belong to a value that is only hidden.
     pub(crate) fn delete_entry_if_expired(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         self.base.disk.health().require_working()?;
-        self.evicting.delete_entry_if_expired(parent, name)
+        self.evictor.delete_entry_if_expired(parent, name)
     }
 }

@@ -85,7 +85,7 @@ impl NamespaceEditor {
             return false;
         }
         let index = self.base.index.lock();
-        let tally = index.tenant_of(id).ok().and_then(|tenant| index.directories().get(&tenant.home.number));
+        let tally = index.tenant_of(id).ok().and_then(|tenant| index.directories().get(&tenant.number()));
         tally.is_some_and(|tally| tally.count >= limits::MAX_STAND_IN_DIRECTORIES)
     }
 
@@ -98,9 +98,9 @@ impl NamespaceEditor {
         let quota = if self.base.disk.health().is_stand_in_store() { 0 } else { quota };
         let many = (quota / 128 / GRANT_BLOCK_BYTES)
             .clamp(limits::MIN_DIRECTORY_RECORDS_PER_TENANT, limits::MIN_EMPTY_DIRECTORIES_KEPT as u64);
-        index.directories().get(&tenant.home.number).is_some_and(|tally| tally.count >= many)
+        index.directories().get(&tenant.number()).is_some_and(|tally| tally.count >= many)
             && !tenant.never_evicts()
-            && !tenant.home.relocation.has_unfinished_directory_rename()
+            && !tenant.tenant_epoch.relocation.has_unfinished_directory_rename()
             && parent != tenant.node
             && owner.mode & tenant.denied_bits == 0
             && (owner.mode & 0o7777, owner.uid, owner.gid)
@@ -112,7 +112,7 @@ impl NamespaceEditor {
         let (tenant_epoch, key) = {
             let index = self.base.index.lock();
             self.records.refuse_long_key(&index, parent, name)?;
-            (Arc::clone(&index.tenant_of(parent)?.home), index.key_of_entry(parent, name)?)
+            (Arc::clone(&index.tenant_of(parent)?.tenant_epoch), index.key_of_entry(parent, name)?)
         };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let place = RecordPath::new(&tenant_epoch, key, RecordKind::Directory);

@@ -16,11 +16,11 @@ use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
 use crate::os::{self, RenameHow, Timespec};
 use crate::store::base::disk::AppliedDiskChange;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::base::index::{Index, NodeId, ROOT};
 use crate::store::base::policy::Opener;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::record_file::{RecordLookup, RecordPath, key_not_found_error};
 use crate::store::records::moves::{KeyChange, RecordMoveOutcome};
 use crate::store::values::tree::entry_name::EntryName;
@@ -128,7 +128,8 @@ impl NamespaceEditor {
 
     /// Whether a drive that forgets this rename would bring back what it must keep, or evict what is retained.
     fn must_sync_rename(&self, rename: &ResolvedRename<'_>) -> bool {
-        let is_protected = |id| self.records.is_kept(id) || self.base.index.lock().pinned_until(id).is_some();
+        let is_protected =
+            |id| self.records.is_kept(id) || self.base.index.lock().retained_until(id).is_some();
         self.records.may_lose_changes_with_drive()
             && (rename.is_directory() || is_protected(rename.id) || rename.target.is_some_and(is_protected))
     }
@@ -189,7 +190,7 @@ impl NamespaceEditor {
         let (tenant_epoch, old) = self.records.tenant_epoch_and_record_path(id)?;
         let index = self.base.index.lock();
         index.dir(to.dir)?;
-        if to.dir == ROOT || index.tenant_of(to.dir)?.home.number != tenant_epoch.number {
+        if to.dir == ROOT || index.tenant_of(to.dir)?.number() != tenant_epoch.number {
             return Err(Error::new(Kind::CrossTenant, "a key cannot move to another tenant"));
         }
         let target = index.child(to.dir, to.name);
@@ -256,9 +257,7 @@ impl NamespaceEditor {
     fn start_moving_renamed_records(&self, rename: &ResolvedRename<'_>) {
         match rename.tenant_epoch.relocation.record_moves_left().filter(|_| rename.is_directory()) {
             Some(left) if left > limits::FOLLOWERS_AT_ONCE => self.quotas.wake_background_eviction(),
-            Some(left) => {
-                self.mover.advance_directory_rename(&rename.tenant_epoch, left, TimeSlice::endless())
-            }
+            Some(left) => self.mover.advance_directory_rename(&rename.tenant_epoch, left, Turn::endless()),
             None => {}
         }
     }

@@ -29,7 +29,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use super::TenantEditor;
-use super::misfits::UnappliedTenantLimits;
+use super::misfits::Misfits;
 use super::tenant_limits::TenantLimits;
 use crate::config::{DeclaredSettings, TenantDeclaration, TenantEviction, TenantsFile, Writes, format_size};
 use crate::error::{Error, Kind, Result};
@@ -280,8 +280,8 @@ impl TenantEditor {
 
     /// Remembers what the tenants file declares. Returns the declarations whose limits are not in force, and reports those
     /// that do not fit.
-    fn remember_file_and_list_unapplied(&self, file: &TenantsFile) -> UnappliedTenantLimits {
-        let mut misfits = UnappliedTenantLimits::new();
+    fn remember_file_and_list_unapplied(&self, file: &TenantsFile) -> Misfits {
+        let mut misfits = Misfits::new();
         *self.declared.lock() = file.tenants.iter().map(|it| (it.tenant.clone(), it.settings)).collect();
         self.base.errors.clear_unapplied_limits_errors(None);
         for TenantDeclaration { tenant, settings, limits_line, .. } in &file.tenants {

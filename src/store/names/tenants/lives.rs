@@ -22,7 +22,7 @@ use crate::os::{Dir, EntryType, Timespec};
 use crate::scope::{Generation, Scope};
 use crate::store::Event;
 use crate::store::base::epoch::fence::Fence;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::{Directory, NodeId, ROOT};
 use crate::store::base::root::store_root::ledger_older_than_data_error;
 use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
@@ -102,11 +102,11 @@ impl TenantEditor {
         let name = tenant.as_str().as_bytes();
         let node =
             index.add_pending(ROOT, name, number, RecordKind::Directory, Some(Directory::new(attr, true)));
-        let pathless_dir = index.add_dir_for_non_path_keys(number, attr)?;
+        let pathless_dir = index.add_pathless_dir(number, attr)?;
         index.add_tenant(crate::store::base::index::tenant_entry::TenantEntry {
-            home: tenant_epoch,
+            tenant_epoch,
             node,
-            unspelled: pathless_dir,
+            pathless: pathless_dir,
             usage: Default::default(),
             hidden: Default::default(),
             pinned_bytes: 0,
@@ -129,7 +129,7 @@ impl TenantEditor {
     /// The epoch of the latest removal of a tenant that is applied or pending, and whether one is pending.
     fn latest_removal_epoch(&self, tenant: &Tenant) -> (Epoch, bool) {
         let applied = self.base.root.storage.applied().epoch_of(tenant);
-        let pending = self.removing.lock_closed_scopes().epoch_after_reopening(tenant);
+        let pending = self.remover.lock_closed_scopes().epoch_after_reopening(tenant);
         (pending.unwrap_or(applied).max(applied), pending.is_some())
     }
 
@@ -142,9 +142,9 @@ impl TenantEditor {
         let older = top.entries()?.into_iter().filter(|e| e.kind == EntryType::Dir);
         let mut older = older.filter_map(|e| layout::parse_epoch(&e.name)).filter(|found| *found < epoch);
         older.try_for_each(|found| {
-            self.removing.empty_and_reuse_epoch_dir(top, tenant, found, epoch, &AtomicU64::new(0))
+            self.remover.empty_and_reuse_epoch_dir(top, tenant, found, epoch, &AtomicU64::new(0))
         })?;
-        self.removing.reuse_trashed_dir(top, tenant, epoch, &AtomicU64::new(0))
+        self.remover.reuse_trashed_dir(top, tenant, epoch, &AtomicU64::new(0))
     }
 
     /// Checks a tenant's epoch directories against the current `epoch`. A newer one fails the start. Older
@@ -166,7 +166,7 @@ impl TenantEditor {
             }
             if found < epoch && !is_pending {
                 log::info!("deleting data/t/{tenant}/{found}: it predates the applied removal {epoch}");
-                self.removing.trash_epoch_or_delete_in_place(
+                self.remover.trash_epoch_or_delete_in_place(
                     top,
                     tenant,
                     found,
@@ -181,7 +181,7 @@ impl TenantEditor {
     /// Makes a tenant, with its directory's mode and owner. A failure removes the directories again.
     pub(crate) fn make_tenant(&self, name: &[u8], mode: u32, uid: u32, gid: u32) -> Result<NodeId> {
         let tenant = Tenant::new(name)?;
-        let _names = self.removing.lock_tenants();
+        let _names = self.remover.lock_tenants();
         if self.base.index.lock().child(ROOT, name).is_some() {
             return Err(Error::new(Kind::Exists, format!("tenant {tenant} exists")));
         }
@@ -211,11 +211,11 @@ impl TenantEditor {
         if name == DEFAULT_TENANT.as_bytes() {
             return Err(Error::new(Kind::NotPermitted, "the tenant `default` always exists"));
         }
-        let _names = self.removing.lock_tenants();
+        let _names = self.remover.lock_tenants();
         let (node, tenant_epoch) = {
             let index = self.base.index.lock();
             let node = index.child(ROOT, name).ok_or_else(|| Error::new(Kind::NotFound, "no such tenant"))?;
-            let tenant_epoch = Arc::clone(&index.tenant_of(node)?.home);
+            let tenant_epoch = Arc::clone(&index.tenant_of(node)?.tenant_epoch);
             // Skip this check while a removal has closed the tenant. Its keys are hidden, so "not empty" would
             // mislead; `hold` below fails with `Busy` instead.
             if !index.is_tenant_closed_by_removal(tenant_epoch.number)
@@ -248,7 +248,7 @@ impl TenantEditor {
         self.base.errors.clear_errors_of_scope(&Scope::Tenant(tenant.clone()));
         self.base.errors.clear_unapplied_limits_errors(Some(tenant));
         self.base.sizing.forget_tenant(*number);
-        self.evicting.forget_tenant(*number);
+        self.evictor.forget_tenant(*number);
     }
 
     /// Deletes an empty tenant from the disk and the index. The caller has blocked changes to it. `node` is its directory.
@@ -267,7 +267,7 @@ impl TenantEditor {
         }
         let mut index = self.base.index.lock();
         index.mark_tenant_removed(tenant_epoch.number);
-        index.drop_dir_for_non_path_keys(tenant_epoch.number);
+        index.drop_pathless_dir(tenant_epoch.number);
         index.unlink(node, Timespec::now())
     }
 

@@ -17,7 +17,7 @@ const PENDING_LIMITS_HASH_XATTR: &str = "user.fencefs.waiting";
 const MAX_LIMIT_RETRIES_PER_ROUND: usize = 64;
 
 /// The tenants whose limits in the tenants file are not in force yet, each with its declared settings.
-pub(in crate::store) type UnappliedTenantLimits = VecDeque<(Tenant, DeclaredSettings)>;
+pub(in crate::store) type Misfits = VecDeque<(Tenant, DeclaredSettings)>;
 
 /// The hash is stored, so its text must stay the same in every release.
 fn hash_of_limits(declared: &DeclaredSettings) -> [u8; 8] {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::store::base::Base;
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::space::evictor::Evictor;
 use crate::store::space::lifetimes::KeyLifetimes;
 use crate::store::space::quotas::Quotas;
@@ -18,23 +18,23 @@ use crate::store::values::attributes::AttributeWriter;
 use crate::store::values::tree::KeyTree;
 use crate::sync::Mutex;
 use declared::DeclaredSettingsByTenant;
-use misfits::UnappliedTenantLimits;
+use misfits::Misfits;
 
 /// Makes and deletes tenants, and sets their limits.
 pub(crate) struct TenantEditor {
     declared: DeclaredSettingsByTenant,
-    misfits: Mutex<UnappliedTenantLimits>,
+    misfits: Mutex<Misfits>,
     attributes: Arc<AttributeWriter>,
     tree: Arc<KeyTree>,
-    removing: Arc<Removing>,
-    evicting: Arc<Evictor>,
+    remover: Arc<Remover>,
+    evictor: Arc<Evictor>,
     lifetimes: Arc<KeyLifetimes>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     base: Arc<Base>,
 }
 
-tables!(TenantEditor { declared, misfits } except { attributes, tree, removing, evicting, lifetimes, quotas, records, base });
+tables!(TenantEditor { declared, misfits } except { attributes, tree, remover, evictor, lifetimes, quotas, records, base });
 
 impl TenantEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
@@ -43,8 +43,8 @@ impl TenantEditor {
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         lifetimes: &Arc<KeyLifetimes>,
-        evicting: &Arc<Evictor>,
-        removing: &Arc<Removing>,
+        evictor: &Arc<Evictor>,
+        remover: &Arc<Remover>,
         tree: &Arc<KeyTree>,
         attributes: &Arc<AttributeWriter>,
     ) -> Self {
@@ -53,8 +53,8 @@ impl TenantEditor {
             misfits: Mutex::default(),
             attributes: Arc::clone(attributes),
             tree: Arc::clone(tree),
-            removing: Arc::clone(removing),
-            evicting: Arc::clone(evicting),
+            remover: Arc::clone(remover),
+            evictor: Arc::clone(evictor),
             lifetimes: Arc::clone(lifetimes),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),

@@ -17,7 +17,7 @@ impl TenantEditor {
         tenant: &Tenant,
         change: impl FnOnce(&mut TenantLimits),
     ) -> Result<()> {
-        let _reserves = self.removing.lock_tenants();
+        let _reserves = self.remover.lock_tenants();
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
         let old = self.tree.tenant_limits(tenant)?;
         let mut limits = old;
@@ -78,7 +78,7 @@ impl TenantEditor {
 
     /// Sets the store's quota, in bytes or as a share of the disk. The next daemon of the same mount keeps that quota.
     pub(crate) fn set_quota(&self, quota: BytesOrDiskPercent) -> Result<()> {
-        let _reserves = self.removing.lock_tenants();
+        let _reserves = self.remover.lock_tenants();
         self.quotas.set_quota(quota)
     }
 }

@@ -32,7 +32,7 @@ impl DiskCheck {
             for id in
                 self.base.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none())
             {
-                if self.removing.are_long_walks_told_to_stop() {
+                if self.remover.are_long_walks_told_to_stop() {
                     return Err(Error::new(Kind::Busy, "the store is being closed"));
                 }
                 self.base.disk.health().set_last_check_time_to_now();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::store::base::Base;
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::space::allocator::SpaceAllocator;
 use crate::store::values::attributes::AttributeWriter;
 use crate::store::values::tree::KeyTree;
@@ -17,8 +17,8 @@ use crate::store::values::tree::KeyTree;
 pub(crate) struct DiskCheck {
     attributes: Arc<AttributeWriter>,
     tree: Arc<KeyTree>,
-    removing: Arc<Removing>,
-    capacity: Arc<SpaceAllocator>,
+    remover: Arc<Remover>,
+    allocator: Arc<SpaceAllocator>,
     records: Arc<Records>,
     base: Arc<Base>,
 }
@@ -27,16 +27,16 @@ impl DiskCheck {
     pub(in crate::store) fn new(
         base: &Arc<Base>,
         records: &Arc<Records>,
-        capacity: &Arc<SpaceAllocator>,
-        removing: &Arc<Removing>,
+        allocator: &Arc<SpaceAllocator>,
+        remover: &Arc<Remover>,
         tree: &Arc<KeyTree>,
         attributes: &Arc<AttributeWriter>,
     ) -> Self {
         DiskCheck {
             attributes: Arc::clone(attributes),
             tree: Arc::clone(tree),
-            removing: Arc::clone(removing),
-            capacity: Arc::clone(capacity),
+            remover: Arc::clone(remover),
+            allocator: Arc::clone(allocator),
             records: Arc::clone(records),
             base: Arc::clone(base),
         }

@@ -196,7 +196,7 @@ impl DiskCheck {
         let before = lost_values();
         let mut outcome = Ok(());
         for id in self.base.index.nodes_where(is_value) {
-            if self.removing.are_long_walks_told_to_stop() {
+            if self.remover.are_long_walks_told_to_stop() {
                 return Err(Error::new(Kind::Busy, "the store is being closed"));
             }
             self.base.disk.health().require_working()?;
@@ -238,7 +238,7 @@ impl DiskCheck {
     /// Reports a request that failed with a disk error. Requests a check, unless the disk is full or a record is corrupt.
     pub(crate) fn note_disk_error(&self, error: &Error) {
         if error.is_filesystem_quota() {
-            self.capacity.note_filesystem_quota_refusal();
+            self.allocator.note_filesystem_quota_refusal();
         }
         let is_failure = !error.is_full_disk() && error.kind() != Kind::Corrupt;
         if self.base.errors.count_request_error(error.errno()) && !self.base.disk.is_disk_failed() {

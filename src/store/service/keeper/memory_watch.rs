@@ -3,7 +3,7 @@
 //!
 //! The manual's 300 bytes for each key are the measured size, plus a margin for the use counts of evicted keys.
 
-use super::BackgroundKeeper;
+use super::Keeper;
 use crate::os::memory::{self, MemoryLimit};
 
 /// Below this many keys, the index takes less memory than the rest of the daemon, so nothing is measured.
@@ -22,7 +22,7 @@ pub(super) struct MemoryWatch {
 
 impl MemoryWatch {
     /// Measures the daemon's memory and warns if needed. It reads no file unless the number of keys has grown.
-    pub(super) fn measure_and_warn_if_due(&mut self, keeper: &BackgroundKeeper) {
+    pub(super) fn measure_and_warn_if_due(&mut self, keeper: &Keeper) {
         let usage = keeper.base.index.lock().charged();
         if usage.keys < self.due_at_keys.max(MIN_KEYS_TO_MEASURE_MEMORY) {
             return;

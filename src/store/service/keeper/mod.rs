@@ -1,4 +1,4 @@
-//! `BackgroundKeeper` runs the store's periodic work on a thread of its own: eviction, expiry and other components' tasks.
+//! `Keeper` runs the store's periodic work on a thread of its own: eviction, expiry and other components' tasks.
 
 mod memory_watch;
 mod rounds;
@@ -8,27 +8,27 @@ use std::sync::Arc;
 use crate::store::base::Base;
 use crate::store::names::tenants::TenantEditor;
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::service::recovery::Recovery;
 use crate::store::space::evictor::Evictor;
 use crate::store::space::lifetimes::KeyLifetimes;
 use crate::store::space::meter::SpaceMeter;
 use crate::store::space::quotas::Quotas;
 use crate::store::values::mover::RecordMover;
-use crate::store::values::survivors::InheritedOpenFileTracker;
+use crate::store::values::survivors::Survivors;
 
 /// Runs the store's periodic work.
-pub(crate) struct BackgroundKeeper {
+pub(crate) struct Keeper {
     /// The number of rounds of periodic work that have begun. The background thread holds the lock during a round, so a
     /// test can take it to inspect the store between rounds.
     #[cfg(test)]
     pub(in crate::store) keeper_rounds: crate::sync::Mutex<u64>,
     recovery: Arc<Recovery>,
     tenants: Arc<TenantEditor>,
-    survivors: Arc<InheritedOpenFileTracker>,
+    survivors: Arc<Survivors>,
     mover: Arc<RecordMover>,
-    removing: Arc<Removing>,
-    evicting: Arc<Evictor>,
+    remover: Arc<Remover>,
+    evictor: Arc<Evictor>,
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
@@ -36,7 +36,7 @@ pub(crate) struct BackgroundKeeper {
     base: Arc<Base>,
 }
 
-impl BackgroundKeeper {
+impl Keeper {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(in crate::store) fn new(
         base: &Arc<Base>,
@@ -44,22 +44,22 @@ impl BackgroundKeeper {
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
-        evicting: &Arc<Evictor>,
-        removing: &Arc<Removing>,
+        evictor: &Arc<Evictor>,
+        remover: &Arc<Remover>,
         mover: &Arc<RecordMover>,
-        survivors: &Arc<InheritedOpenFileTracker>,
+        survivors: &Arc<Survivors>,
         tenants: &Arc<TenantEditor>,
         recovery: &Arc<Recovery>,
     ) -> Self {
-        BackgroundKeeper {
+        Keeper {
             #[cfg(test)]
             keeper_rounds: Default::default(),
             recovery: Arc::clone(recovery),
             tenants: Arc::clone(tenants),
             survivors: Arc::clone(survivors),
             mover: Arc::clone(mover),
-            removing: Arc::clone(removing),
-            evicting: Arc::clone(evicting),
+            remover: Arc::clone(remover),
+            evictor: Arc::clone(evictor),
             lifetimes: Arc::clone(lifetimes),
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),

@@ -1,20 +1,20 @@
 //! The keeper: the background thread for eviction, expiry and the store's other periodic work.
 //!
-//! Each chore that uses the disk gets a short time slice (a `TimeSlice`) and continues in the next round, so none starves.
+//! Each chore that uses the disk gets a short time slice (a `Turn`) and continues in the next round, so none starves.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::BackgroundKeeper;
+use super::Keeper;
 use super::memory_watch::MemoryWatch;
 use crate::config::limits;
 use crate::error::Result;
 use crate::os;
 use crate::scope::Scope;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::base::threads::worker::start_thread;
 
-impl BackgroundKeeper {
+impl Keeper {
     /// Starts the background thread for eviction, expiry and other periodic work. It ends when the store is closed.
     pub(crate) fn start_keeper(self: &Arc<Self>) -> Result<()> {
         self.quotas.warn_of_small_disk();
@@ -38,23 +38,22 @@ impl BackgroundKeeper {
                     pause = limits::IDLE_POLL;
                     continue;
                 }
-                let mut next_round = keeper.lifetimes.end_due_retentions(TimeSlice::begin());
-                next_round =
-                    next_round.min(keeper.evicting.scan_deadlines_and_delete_expired(TimeSlice::begin()));
-                next_round = next_round.min(keeper.meter.remeasure_due_values(TimeSlice::begin()));
+                let mut next_round = keeper.lifetimes.end_due_retentions(Turn::begin());
+                next_round = next_round.min(keeper.evictor.scan_deadlines_and_delete_expired(Turn::begin()));
+                next_round = next_round.min(keeper.meter.remeasure_due_values(Turn::begin()));
                 let mut is_work_left = false;
                 if Instant::now() >= directories_due {
                     keeper.quotas.update_limits_for_disk_size();
                     keeper.tenants.retry_unapplied_limits();
                     memory.measure_and_warn_if_due(&keeper);
-                    is_work_left = keeper.evicting.reclaim_excess_empty_directories(TimeSlice::begin());
+                    is_work_left = keeper.evictor.reclaim_excess_empty_directories(Turn::begin());
                     if !is_work_left {
                         directories_due = Instant::now() + limits::DIRECTORY_RECLAIM_INTERVAL;
                     }
                 }
-                is_work_left |= keeper.records.account_open_deleted_records_in_slice(TimeSlice::begin());
-                is_work_left |= keeper.evicting.run_background_eviction_round(TimeSlice::begin());
-                keeper.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::begin());
+                is_work_left |= keeper.records.account_open_deleted_records_in_slice(Turn::begin());
+                is_work_left |= keeper.evictor.run_background_eviction_round(Turn::begin());
+                keeper.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, Turn::begin());
                 keeper.base.disk.open_shard_dir_cache().close_all_if_expired(Instant::now());
                 keeper.base.disk.delete_idle_precreated_files(false);
                 keeper.recovery.save_eviction_order_if_due();
@@ -81,13 +80,13 @@ impl BackgroundKeeper {
 
     /// Periodically starts a thread that verifies that idle tenants' records are their own, so their next removal is quick.
     pub(in crate::store) fn verify_idle_tenants_when_due(self: &Arc<Self>) {
-        self.removing.ownership_proof_task().start_if_due(limits::LOOK_THROUGH_INTERVAL, || {
+        self.remover.ownership_proof_task().start_if_due(limits::LOOK_THROUGH_INTERVAL, || {
             let mut due = self.records.tenant_epochs_in(&Scope::Global);
             due.retain(|tenant_epoch| tenant_epoch.known.take_verification_due());
             let keeper = (!due.is_empty()).then(|| Arc::clone(self))?;
             Some(move || {
                 os::process::stand_back(limits::LOOK_NICE);
-                due.iter().for_each(|tenant_epoch| keeper.removing.refresh_ownership_checksums(tenant_epoch));
+                due.iter().for_each(|tenant_epoch| keeper.remover.refresh_ownership_checksums(tenant_epoch));
             })
         });
     }

@@ -14,7 +14,7 @@ use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
 use crate::store::base::disk::ended::ATTACHED_INODE;
 use crate::store::base::disk::owner::Owner;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::tenant_entry::Usage;
 use crate::store::mooncake::attach::AttachedStatus;
 use crate::store::mooncake::attached::AttachedMooncakeDir;
@@ -77,7 +77,7 @@ impl Recovery {
             step.raise_count_to(count);
             progress(LongStepKind::ReadingLegacy.name(), count);
         };
-        attached.tree.walk(&self.removing.walk_settings_for_startup(), &|entry| scan.visit(entry), count)?;
+        attached.tree.walk(&self.remover.walk_settings_for_startup(), &|entry| scan.visit(entry), count)?;
         let mut found = scan.found.into_inner();
         for (tenant, key) in std::mem::take(&mut found.stale) {
             step!("attach.retire");
@@ -132,7 +132,7 @@ impl Recovery {
             if tenant_epoch.fence.closed_towards().is_some() {
                 index.count_hidden(tenant_epoch.number, Usage { bytes, keys: 0 });
             } else {
-                index.add_outdated_legacy_files(tenant_epoch.number, duplicate.key, bytes);
+                index.add_shadow(tenant_epoch.number, duplicate.key, bytes);
             }
         }
         let inside = self.base.disk.data_dir().attr()?.dev;
@@ -180,7 +180,7 @@ impl Recovery {
         let attached = self.records.attached_legacy_dir()?;
         let index = self.base.index.lock();
         let served = index.attached.served;
-        let shadows = index.attached.outdated_file_usage();
+        let shadows = index.attached.shadow_usage();
         Some(AttachedStatus {
             path: attached.tree.path().display().to_string(),
             records: served.keys,

@@ -16,7 +16,7 @@ use crate::key::{Key, RecordKind};
 use crate::long_step::{LongStep, LongStepKind};
 use crate::os::Timespec;
 use crate::os::{Attr, FileHandle, has_excess_blocks, memory};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::load_row::{
     CompactScannedRecord, FLAG_ATTACHED, FLAG_HAS_PREALLOCATED_BLOCKS, FLAG_PINNED, FLAG_SYMLINK,
     FLAG_UNVERIFIED, add_directory_without_record, link_recovered_node,
@@ -283,7 +283,7 @@ fn link_value(
     row: &CompactScannedRecord,
     key: &Key,
 ) -> Result<()> {
-    let pathless_dir = index.tenant(batch.tenant_epoch.number).unspelled;
+    let pathless_dir = index.tenant(batch.tenant_epoch.number).pathless;
     let id = match key.path().and_then(Iterator::last) {
         Some(name) if index.entry(row.parent, name).is_none() => {
             link_recovered_node(index, index.id_of(row.parent), name, row, None)?

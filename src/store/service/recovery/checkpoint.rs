@@ -300,7 +300,7 @@ fn load_entries(
     let top =
         |it: &SavedTenant, node| (!it.is_removed).then_some(ParentDirAndTenant { node, tenant: it.number });
     let mut dirs: Vec<_> = tenants.iter().map(|it| top(it, index.tenant(it.number).node)).collect();
-    dirs.extend(tenants.iter().map(|it| top(it, index.tenant(it.number).unspelled)));
+    dirs.extend(tenants.iter().map(|it| top(it, index.tenant(it.number).pathless)));
     let mut positions = 0..;
     let mut retentions = Vec::new();
     let (mut load, mut slots) = BulkLoad::begin(index);
@@ -349,7 +349,7 @@ fn load_entries(
     reader.verify_trailing_checksum()?;
     let expected = |it: &SavedTenant| (it.number, if it.is_removed { Usage::default() } else { it.usage });
     load.finish(&tenants.iter().map(expected).collect::<Vec<_>>())?;
-    retentions.into_iter().try_for_each(|(id, until)| index.set_pinned_until(id, Some(until)))
+    retentions.into_iter().try_for_each(|(id, until)| index.set_retained_until(id, Some(until)))
 }
 
 fn saved_node<'a>(entry: &CheckpointEntry<'a>, unverified: bool, handles: bool) -> SavedNode<'a> {

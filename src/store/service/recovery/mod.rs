@@ -26,10 +26,10 @@ use crate::store::base::root::run_state::UNCLEAN_STOP_XATTR;
 use crate::store::base::threads::chore::OccasionalBackgroundTask;
 use crate::store::names::tenants::TenantEditor;
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::space::lifetimes::KeyLifetimes;
 use crate::store::values::mover::RecordMover;
-use crate::store::values::survivors::InheritedOpenFileTracker;
+use crate::store::values::survivors::Survivors;
 use crate::sync::Mutex;
 
 /// Recovers the index at a start, and saves it at a stop.
@@ -45,9 +45,9 @@ pub(crate) struct Recovery {
     /// the same, the file need not be rewritten.
     uses_in_order_file: AtomicU64,
     tenants: Arc<TenantEditor>,
-    survivors: Arc<InheritedOpenFileTracker>,
+    survivors: Arc<Survivors>,
     mover: Arc<RecordMover>,
-    removing: Arc<Removing>,
+    remover: Arc<Remover>,
     lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
     base: Arc<Base>,
@@ -58,9 +58,9 @@ impl Recovery {
         base: &Arc<Base>,
         records: &Arc<Records>,
         lifetimes: &Arc<KeyLifetimes>,
-        removing: &Arc<Removing>,
+        remover: &Arc<Remover>,
         mover: &Arc<RecordMover>,
-        survivors: &Arc<InheritedOpenFileTracker>,
+        survivors: &Arc<Survivors>,
         tenants: &Arc<TenantEditor>,
     ) -> Self {
         Recovery {
@@ -72,7 +72,7 @@ impl Recovery {
             tenants: Arc::clone(tenants),
             survivors: Arc::clone(survivors),
             mover: Arc::clone(mover),
-            removing: Arc::clone(removing),
+            remover: Arc::clone(remover),
             lifetimes: Arc::clone(lifetimes),
             records: Arc::clone(records),
             base: Arc::clone(base),

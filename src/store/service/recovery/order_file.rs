@@ -123,7 +123,7 @@ impl Index {
     /// Encodes a node's entry in the file `order`. Returns `None` if the node is not a linked value.
     fn order_file_entry_of(&self, id: NodeId, heat: Heat) -> Option<[u8; 17]> {
         let node = self.linked(id).ok().filter(|n| n.dir.is_none())?;
-        let tenant_epoch = &self.tenant_of(id).ok()?.home;
+        let tenant_epoch = &self.tenant_of(id).ok()?.tenant_epoch;
         let key = self.key_of(id.slot()).ok()?;
         Some(encode_order_entry(Digest::of(&tenant_epoch.tenant, key.as_bytes(), node.kind), heat))
     }
@@ -181,7 +181,7 @@ impl Recovery {
             let recovery = Arc::clone(self);
             Some(move || {
                 let written =
-                    recovery.save_eviction_order_unless(|| recovery.removing.are_long_walks_told_to_stop());
+                    recovery.save_eviction_order_unless(|| recovery.remover.are_long_walks_told_to_stop());
                 recovery.base.errors.note_task_outcome("cannot write the eviction order", &written);
             })
         });

@@ -22,7 +22,7 @@ use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType, Timespec};
 use crate::store::base::epoch::evidence::ShardChangeAndListingTimes;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::retentions::RetentionEndUnixSeconds;
 use crate::store::base::root::copied;
 use crate::store::base::threads::walkers::WalkThread;
@@ -72,7 +72,7 @@ impl Recovery {
         let stop = usable.map(|mark| mark.stop);
         let mut left = None;
         let tenant_epochs: Vec<_> =
-            self.base.index.lock().tenants().iter().map(|t| Arc::clone(&t.home)).collect();
+            self.base.index.lock().tenants().iter().map(|t| Arc::clone(&t.tenant_epoch)).collect();
         if let Some(restored) = self.restore_index_from_checkpoint(stop, &mut left, progress) {
             if mark.is_some_and(|mark| mark.has_pending_renames) {
                 self.mover.resume_renames_after_clean_stop(&tenant_epochs)?;
@@ -87,7 +87,7 @@ impl Recovery {
         let found = self.scan(tenant_epochs, &mut open, progress)?;
         // Look for missing records only if no removal is pending. Tenants with a pending removal are not scanned, so
         // their records would seem to be missing.
-        if let Some(left) = left.filter(|_| self.removing.closed_scopes().is_empty()) {
+        if let Some(left) = left.filter(|_| self.remover.closed_scopes().is_empty()) {
             self.report_missing_records(left, found);
         }
         Ok((None, open))
@@ -154,7 +154,7 @@ impl Recovery {
             step.raise_count_to(count);
             progress(LongStepKind::Reading.name(), count);
         };
-        let mut batches = self.removing.walk_settings_for_startup().map(&jobs, upper, count)?;
+        let mut batches = self.remover.walk_settings_for_startup().map(&jobs, upper, count)?;
         let found = batches.iter().map(|b| b.len() as u64).sum();
         let mut attached =
             self.scan_legacy_directory(&|digest| walk.saved_order.rank_of(digest), &walk.ended, progress)?;
@@ -166,7 +166,7 @@ impl Recovery {
         self.fill_index(batches)?;
         for (tenant, key, until) in walk.retained.into_inner() {
             let id = self.records.find_key(&tenant, &key)?;
-            id.map_or(Ok(()), |id| self.base.index.lock().set_pinned_until(id, Some(until)))?;
+            id.map_or(Ok(()), |id| self.base.index.lock().set_retained_until(id, Some(until)))?;
         }
         self.survivors.collect_interrupted_edits(interrupted, open)?;
         self.count_usage_of_unindexed_files(attached)?;

@@ -23,8 +23,8 @@ use crate::key::{Digest, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
 use crate::os::{self, Timespec};
 use crate::scope::Scope;
-use crate::store::base::epoch::home::TenantEpoch;
-use crate::store::base::index::retentions::TimedPinDeadlines;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
+use crate::store::base::index::retentions::Retentions;
 use crate::store::base::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::base::index::{Index, Node, NodeId, NodeState, NodeTable, ROOT};
 use crate::store::base::policy::{EvictionOrderCursor, Heat, Slot};
@@ -266,7 +266,7 @@ impl Recovery {
         plan.tenants.resize(index.tenants().len(), None);
         let tenants = || live.iter().map(|tenant| index.tenant(tenant.number));
         tenants().try_for_each(|tenant| plan.add_tenant(index, tenant))?;
-        let tops = tenants().map(|tenant| tenant.node).chain(tenants().map(|tenant| tenant.unspelled));
+        let tops = tenants().map(|tenant| tenant.node).chain(tenants().map(|tenant| tenant.pathless));
         plan.numbers.extend(tops.map(NodeId::slot).zip(0..));
         for (slot, node) in index.linked_slots().map(|slot| (slot, index.at(slot))) {
             if plan.tenant_of(node).is_none() {
@@ -285,25 +285,25 @@ impl Recovery {
 
 impl CheckpointPlan {
     fn add_tenant(&mut self, index: &Index, entry: &TenantEntry) -> Result<()> {
-        let TenantEntry { home, usage, hidden, .. } = entry;
-        let tenant = home.tenant.clone();
-        let epoch = home.epoch;
+        let TenantEntry { tenant_epoch, usage, hidden, .. } = entry;
+        let tenant = tenant_epoch.tenant.clone();
+        let epoch = tenant_epoch.epoch;
         let has_hidden = *hidden != Usage::default();
-        if entry.is_hidden_by_removal() || has_hidden && index.is_tenant_empty(home.number) {
+        if entry.is_hidden_by_removal() || has_hidden && index.is_tenant_empty(tenant_epoch.number) {
             let Usage { keys, bytes } = *usage;
             self.parts.push(TenantPart { tenant, epoch, shards: SHARD_COUNT_MEANING_REMOVED, keys, bytes });
             return Ok(());
         }
-        if home.relocation.has_obsolete_records() {
+        if tenant_epoch.relocation.has_obsolete_records() {
             return Err(no_checkpoint_error(
                 "a renamed directory has yet to replace the record of its target",
             ));
         }
         // The number of shards lets the next start notice if the epoch directory was emptied or swapped.
-        let shards = home.dir.entries()?.len() as u32;
+        let shards = tenant_epoch.dir.entries()?.len() as u32;
         let keys = usage.keys - hidden.keys;
         let bytes = usage.bytes - hidden.bytes;
-        self.tenants[home.number.index()] = Some(tenant.clone());
+        self.tenants[tenant_epoch.number.index()] = Some(tenant.clone());
         self.parts.push(TenantPart { tenant, epoch, shards, keys, bytes });
         self.keys += keys;
         self.trash_bytes = self.trash_bytes.filter(|_| !has_hidden);
@@ -338,7 +338,7 @@ impl CheckpointPlan {
     fn encode(
         &self,
         nodes: &NodeTable,
-        retentions: &TimedPinDeadlines,
+        retentions: &Retentions,
         slots: &[(Slot, Heat)],
         with_order: bool,
     ) -> Result<EncodedCheckpointChunk> {

@@ -48,7 +48,7 @@ impl StatusReporter {
         let ids = self.base.index.nodes_where(|node| node.state == NodeState::Linked);
         let mut by_tenant: BTreeMap<Tenant, IndexDiskMismatches> = BTreeMap::new();
         let step = LongStep::begin(LongStepKind::Checking);
-        for id in ids.take_while(|_| !self.removing.are_long_walks_told_to_stop()) {
+        for id in ids.take_while(|_| !self.remover.are_long_walks_told_to_stop()) {
             let compared = self.meter.recount_record(id);
             step.advance(1);
             if matches!(compared, Ok(SizeRecountResult::Agrees)) {

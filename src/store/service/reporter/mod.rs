@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::store::base::Base;
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::service::disk_check::DiskCheck;
 use crate::store::service::recovery::Recovery;
 use crate::store::space::meter::SpaceMeter;
@@ -23,7 +23,7 @@ pub(crate) struct StatusReporter {
     disk_check: Arc<DiskCheck>,
     watch: Arc<WriteWatch>,
     hits: Arc<HitCounter>,
-    removing: Arc<Removing>,
+    remover: Arc<Remover>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -37,7 +37,7 @@ impl StatusReporter {
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        removing: &Arc<Removing>,
+        remover: &Arc<Remover>,
         hits: &Arc<HitCounter>,
         watch: &Arc<WriteWatch>,
         disk_check: &Arc<DiskCheck>,
@@ -48,7 +48,7 @@ impl StatusReporter {
             disk_check: Arc::clone(disk_check),
             watch: Arc::clone(watch),
             hits: Arc::clone(hits),
-            removing: Arc::clone(removing),
+            remover: Arc::clone(remover),
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),

@@ -161,14 +161,16 @@ impl StatusReporter {
                 all.iter().filter_map(|it| self.records.tenant_epoch(it).ok()).collect()
             }
         };
-        let counters: Vec<_> = homes.iter().map(|home| &*home.counters).collect();
+        let counters: Vec<_> = homes.iter().map(|tenant_epoch| &*tenant_epoch.counters).collect();
         let mut status = self.status_with_counters(&counters, audience);
         status.used_bytes = status.tenants.iter().map(|t| t.bytes).sum();
         status.keys = status.tenants.iter().map(|t| t.keys).sum();
-        status.staged_bytes =
-            homes.iter().map(|home| self.meter.uncounted_bytes_written_by_tenant(home.number)).sum();
+        status.staged_bytes = homes
+            .iter()
+            .map(|tenant_epoch| self.meter.uncounted_bytes_written_by_tenant(tenant_epoch.number))
+            .sum();
         let pinned = |number: TenantNumber| self.base.index.lock().tenant(number).pinned_bytes;
-        status.pinned_bytes = homes.iter().map(|home| pinned(home.number)).sum();
+        status.pinned_bytes = homes.iter().map(|tenant_epoch| pinned(tenant_epoch.number)).sum();
         if let Some(own) = audience.own_tenant() {
             status.quota_bytes = self.quotas.usage(Some(own)).2;
         }
@@ -188,12 +190,17 @@ impl StatusReporter {
         self.hits.count_all_pending_misses();
         let attached = self.recovery.legacy_directory_status();
         let (last_error, last_error_ms) = self.base.errors.last(audience).unzip();
-        let scopes = self.removing.lock_closed_scopes();
+        let scopes = self.remover.lock_closed_scopes();
         let index = self.base.index.lock();
         let line = |t: &TenantEntry| TenantStatus {
-            name: t.home.tenant.to_string(),
-            epoch: self.base.root.storage().epoch_shown_to_programs(&t.home.tenant, t.home.fence.epoch()).0,
-            state: removal_state_name_for_status(scopes.states_covering_tenant(&t.home.tenant)),
+            name: t.tenant_epoch.tenant.to_string(),
+            epoch: self
+                .base
+                .root
+                .storage()
+                .epoch_shown_to_programs(&t.tenant_epoch.tenant, t.tenant_epoch.fence.epoch())
+                .0,
+            state: removal_state_name_for_status(scopes.states_covering_tenant(&t.tenant_epoch.tenant)),
             keys: t.usage.keys,
             bytes: t.usage.bytes,
             quota_bytes: t.quota_bytes,
@@ -201,7 +208,8 @@ impl StatusReporter {
             ttl_seconds: t.ttl_seconds,
             evict: t.evict.as_str(),
         };
-        let visible = || index.tenants().iter().filter(|t| t.live && audience.includes(&t.home.tenant));
+        let visible =
+            || index.tenants().iter().filter(|t| t.live && audience.includes(&t.tenant_epoch.tenant));
         let mut tenants: Vec<_> = visible().map(line).collect();
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
         let has_no_disk = self.base.disk.is_disk_failed() || self.base.disk.missing_drive().is_some();
@@ -217,7 +225,7 @@ impl StatusReporter {
                 None if has_no_disk => STATE_DISK_FAILED,
                 None if audience.is_store() => removal_state_name_for_status(scopes.all()),
                 None => removal_state_name_for_status(
-                    visible().flat_map(|t| scopes.states_covering_tenant(&t.home.tenant)),
+                    visible().flat_map(|t| scopes.states_covering_tenant(&t.tenant_epoch.tenant)),
                 ),
             },
             quota_bytes: self.quotas.quota_bytes(),
@@ -247,7 +255,7 @@ impl StatusReporter {
         let index = self.base.index.lock();
         let counts = |line: &TenantStatus| {
             let tenant = index.tenant_of(index.child(ROOT, line.name.as_bytes())?).ok()?;
-            let tenant_epoch = &tenant.home;
+            let tenant_epoch = &tenant.tenant_epoch;
             let tally = index.directories().get(&tenant_epoch.number);
             Some(TenantCounts {
                 was_cleared: tenant_epoch.fence.epoch().0 > 0,
@@ -295,7 +303,7 @@ impl StatusReporter {
             let available_bytes = quota_bytes.saturating_sub(bytes).min(on_disk);
             return SpaceReport { quota_bytes, used_bytes: bytes, available_bytes, keys };
         };
-        let used_bytes = index.bytes_against_tenant_quota(tenant.home.number);
+        let used_bytes = index.bytes_against_tenant_quota(tenant.number());
         let free_bytes =
             quota_bytes.saturating_sub(used_bytes).min(on_disk.saturating_sub(limits::FULL_DISK_BYTES));
         // Subtract a block for the record's metadata, so that a file of exactly `available_bytes` still fits.

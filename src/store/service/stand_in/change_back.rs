@@ -4,7 +4,7 @@
 
 use super::StandInTransfer;
 use super::directories::copy_directories_from_stand_in;
-use super::outline::StoreDirectoryOutline;
+use super::outline::Outline;
 use crate::error::Result;
 use crate::format::layout;
 use crate::store::base::disk::superseded;
@@ -16,7 +16,7 @@ impl StandInTransfer {
     pub(crate) fn take_over_from_stand_in_store(
         &self,
         stand_in: Option<&StandInTransfer>,
-        last: &StoreDirectoryOutline,
+        last: &Outline,
     ) -> Result<()> {
         let is_unused = *self.was_unused.get_or_init(|| self.has_no_keys_or_extra_tenants());
         let is_replacement = last.is_of_another_store(&self.base.root);

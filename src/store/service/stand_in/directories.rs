@@ -207,8 +207,8 @@ impl DirectoryCopier<'_> {
             if self.stand_in.base.disk.has_acls() {
                 self.store.base.disk.mark_store_as_having_acls();
             }
-            let kept = self.stand_in.removing.snapshot_directory_to_restore(id)?;
-            self.store.removing.add_directory_to_restore(&tenant, kept);
+            let kept = self.stand_in.remover.snapshot_directory_to_restore(id)?;
+            self.store.remover.add_directory_to_restore(&tenant, kept);
         }
         Ok(())
     }

@@ -159,7 +159,7 @@ impl StandInTransfer {
             return tenant_epoch.top.with(tenant_attributes);
         }
         let key = self.base.index.lock().key_of(id.slot())?;
-        let acls = self.removing.acls_of(&tenant_epoch, &key)?;
+        let acls = self.remover.acls_of(&tenant_epoch, &key)?;
         Ok(acls.into_iter().map(|(name, acl)| (name.to_owned(), acl)).collect())
     }
 

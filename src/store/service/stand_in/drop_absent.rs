@@ -2,7 +2,7 @@
 
 use super::StandInTransfer;
 use super::absent::{Absence, AbsentNames, TenantNames};
-use super::outline::StoreDirectoryOutline;
+use super::outline::Outline;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
@@ -22,7 +22,7 @@ struct Dropper<'a> {
 impl StandInTransfer {
     /// Evicts the values under `names`. It may run while the stand-in still serves, so that no client waits for it.
     /// `last` is the outline of the store that served before.
-    pub(crate) fn drop_absent_values(&self, names: &AbsentNames, last: &StoreDirectoryOutline) -> Result<()> {
+    pub(crate) fn drop_absent_values(&self, names: &AbsentNames, last: &Outline) -> Result<()> {
         self.drop_absent(names, last, None)
     }
 
@@ -30,7 +30,7 @@ impl StandInTransfer {
     pub(super) fn drop_absent(
         &self,
         names: &AbsentNames,
-        last: &StoreDirectoryOutline,
+        last: &Outline,
         stand_in: Option<&StandInTransfer>,
     ) -> Result<()> {
         self.was_unused.get_or_init(|| self.has_no_keys_or_extra_tenants());
@@ -77,7 +77,7 @@ impl StandInTransfer {
 }
 
 impl Dropper<'_> {
-    fn drop_names(&mut self, names: &TenantNames, last: &StoreDirectoryOutline) -> Result<()> {
+    fn drop_names(&mut self, names: &TenantNames, last: &Outline) -> Result<()> {
         if names.has_all_values() {
             self.drop_all_values(|_| true)?;
         }
@@ -97,7 +97,7 @@ impl Dropper<'_> {
     }
 
     /// Drops the tenant's values, and the directories that were deleted in that store, which may include the tenant's own.
-    fn drop_what_another_store_has_replaced(&mut self, last: &StoreDirectoryOutline) -> Result<()> {
+    fn drop_what_another_store_has_replaced(&mut self, last: &Outline) -> Result<()> {
         let store = self.store;
         // An attached directory has served beside the other store too.
         let directories = self.drop_all_values(|id| !store.records.is_in_legacy_directory(id))?;
@@ -135,10 +135,10 @@ impl Dropper<'_> {
     }
 
     /// Drops the entries of a directory, except the directories that the stand-in has shown in it.
-    fn drop_unlisted_entries(&mut self, dir: NodeId, key: &Key, last: &StoreDirectoryOutline) -> Result<()> {
+    fn drop_unlisted_entries(&mut self, dir: NodeId, key: &Key, last: &Outline) -> Result<()> {
         let store = self.store;
         if dir == self.top {
-            self.drop_values_below(store.tree.directory_for_non_path_keys(self.tenant)?, &|_| true)?;
+            self.drop_values_below(store.tree.pathless_dir(self.tenant)?, &|_| true)?;
         }
         for id in store.base.index.entries(dir) {
             let name = store.tree.parent_and_name(id)?.1;
@@ -151,7 +151,7 @@ impl Dropper<'_> {
 
     /// Drops the tenant's values, and returns its directories. Those stay, since programs make theirs only once.
     fn drop_all_values(&mut self, select: impl Fn(NodeId) -> bool) -> Result<Vec<NodeId>> {
-        self.drop_values_below(self.store.tree.directory_for_non_path_keys(self.tenant)?, &select)?;
+        self.drop_values_below(self.store.tree.pathless_dir(self.tenant)?, &select)?;
         self.drop_values_below(self.top, &select)
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::StandInTransfer;
-use super::outline::StoreDirectoryOutline;
+use super::outline::Outline;
 use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::{self, Applied, Baseline, Ledger, LedgerSummary, LocalLedger};
@@ -42,19 +42,19 @@ impl StandInTransfer {
                 continue;
             }
             let removal = Removal { scope, generation, mode: Mode::Physical };
-            self.removing.accept_removal(&removal);
-            self.removing.remove(&removal)?;
-            self.removing.open_scope(&removal.scope, generation)?;
+            self.remover.accept_removal(&removal);
+            self.remover.remove(&removal)?;
+            self.remover.open_scope(&removal.scope, generation)?;
         }
         self.base.root.storage().write_applied_markers(removed)?;
         self.base.root.storage().raise_epoch_baseline(baseline)?;
-        self.removing.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::Another)
+        self.remover.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::Another)
     }
 }
 
 impl StoreRoot {
     /// Gives this store the epochs of the `last` one, if it replaces that. A store with values gets the removals too.
-    pub(crate) fn inherit_epochs_of_replaced_store(&self, last: &StoreDirectoryOutline) -> Result<()> {
+    pub(crate) fn inherit_epochs_of_replaced_store(&self, last: &Outline) -> Result<()> {
         let removed = &last.known_removals();
         let baseline = last.baseline();
         let latest = removed.generations_by_scope().pop().map(|(_, generation)| generation);
@@ -76,7 +76,7 @@ impl StoreRoot {
     }
 
     /// Enters into this store's ledger the removals that the mount has had since this store last served.
-    fn request_missed_removals(&self, last: &StoreDirectoryOutline) -> Result<()> {
+    fn request_missed_removals(&self, last: &Outline) -> Result<()> {
         let ledger = LocalLedger::new(Arc::clone(self.ledger()));
         for (scope, generation) in last.removals_missed_by(self)? {
             log::warn!("this store has missed the removal {generation} of {scope}, and carries it out now");

@@ -70,7 +70,7 @@ impl StandInTransfer {
 
     pub(in crate::store) fn is_unevictable(&self, id: NodeId) -> bool {
         let index = self.base.index.lock();
-        index.is_never_evicted(id) || index.is_pinned_for_ever(id) || index.pinned_until(id).is_some()
+        index.is_never_evicted(id) || index.is_pinned_for_ever(id) || index.retained_until(id).is_some()
     }
 
     fn value_of(&self, tenant: &Tenant, key: &Key) -> Option<NodeId> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::StandInTransfer;
 use super::absent::{Absence, AbsentNames};
-use super::outline::StoreDirectoryOutline;
+use super::outline::Outline;
 use crate::error::Result;
 use crate::key::{Key, RecordKind, Tenant, is_temporary_name};
 use crate::store::base::index::NodeId;
@@ -16,7 +16,7 @@ impl StandInTransfer {
     }
 
     /// Gives a stand-in without a drive the outline from which it knows the store's pinned keys.
-    pub(crate) fn learn_pins(&self, outline: &Arc<StoreDirectoryOutline>) {
+    pub(crate) fn learn_pins(&self, outline: &Arc<Outline>) {
         self.outline_with_pins.get_or_init(|| Arc::clone(outline));
     }
 

@@ -34,7 +34,7 @@ use crate::store::base::disk::superseded::StoreBeingOpened;
 use crate::store::names::namespace::NamespaceEditor;
 use crate::store::names::tenants::TenantEditor;
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::service::disk_check::DiskCheck;
 use crate::store::space::lifetimes::KeyLifetimes;
 use crate::store::space::quotas::Quotas;
@@ -46,7 +46,7 @@ use crate::store::values::writer::ValueWriter;
 /// Carries directories, files and epochs between the real store and the stand-in store that serves while it cannot.
 pub(crate) struct StandInTransfer {
     absent: Mutex<absent::AbsentNames>,
-    outline_with_pins: OnceLock<Arc<outline::StoreDirectoryOutline>>,
+    outline_with_pins: OnceLock<Arc<outline::Outline>>,
     /// Whether this store had neither keys nor tenants of its own, before it dropped any.
     was_unused: OnceLock<bool>,
     disk_check: Arc<DiskCheck>,
@@ -56,7 +56,7 @@ pub(crate) struct StandInTransfer {
     attributes: Arc<AttributeWriter>,
     reader: Arc<ValueReader>,
     tree: Arc<KeyTree>,
-    removing: Arc<Removing>,
+    remover: Arc<Remover>,
     lifetimes: Arc<KeyLifetimes>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -70,7 +70,7 @@ impl StandInTransfer {
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         lifetimes: &Arc<KeyLifetimes>,
-        removing: &Arc<Removing>,
+        remover: &Arc<Remover>,
         tree: &Arc<KeyTree>,
         reader: &Arc<ValueReader>,
         attributes: &Arc<AttributeWriter>,
@@ -90,7 +90,7 @@ impl StandInTransfer {
             attributes: Arc::clone(attributes),
             reader: Arc::clone(reader),
             tree: Arc::clone(tree),
-            removing: Arc::clone(removing),
+            remover: Arc::clone(remover),
             lifetimes: Arc::clone(lifetimes),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use super::StandInTransfer;
 use super::directory_settings::DirectorySettings;
-use super::outline::StoreDirectoryOutline;
+use super::outline::Outline;
 use crate::config::TenantEviction;
 use crate::error::{Error, Result};
 use crate::format::layout;
@@ -22,11 +22,7 @@ const INITIAL_SETTINGS_XATTR: &str = "user.fencefs.origin";
 impl StandInTransfer {
     /// Creates the tenants that this stand-in store lacks, from `outline`, a summary of the real store's directories. If
     /// this store `is_new`, its root and its default tenant also get the outline's settings.
-    pub(crate) fn create_tenants_from_outline(
-        &self,
-        outline: &StoreDirectoryOutline,
-        is_new: bool,
-    ) -> Result<()> {
+    pub(crate) fn create_tenants_from_outline(&self, outline: &Outline, is_new: bool) -> Result<()> {
         self.apply_unseen_removals(&outline.known_removals(), outline.baseline(), Generation(0))?;
         for (path, directory) in outline.directories().filter(|(path, it)| path.is_empty() || it.is_tenant())
         {
@@ -51,11 +47,7 @@ impl StandInTransfer {
     }
 
     /// Creates the real store's directories in `outline` in this stand-in store, only once, so deleted ones stay deleted.
-    pub(crate) fn create_dirs_from_outline_once(
-        &self,
-        outline: &StoreDirectoryOutline,
-        is_new: bool,
-    ) -> Result<()> {
+    pub(crate) fn create_dirs_from_outline_once(&self, outline: &Outline, is_new: bool) -> Result<()> {
         if self.base.root.dir.stat(layout::DIRECTORY_SKELETON_FILE)?.is_some() {
             return Ok(());
         }
@@ -65,7 +57,7 @@ impl StandInTransfer {
                 self.create_directory_from_outline(path, directory)?;
             }
         }
-        self.save_directory_outline(Some(&StoreDirectoryOutline::default()))
+        self.save_outline(Some(&Outline::default()))
     }
 
     fn create_directory_from_outline(&self, path: &str, directory: &DirectorySettings) -> Result<()> {

@@ -24,7 +24,7 @@ use crate::store::base::root::root_file::{read_root_file, write_root_file};
 use crate::store::names::tenants::tenant_limits::TenantLimits;
 
 /// The most directories below the tenants that are recreated in a stand-in store. Clients wait while they are made.
-const MAX_DIRECTORIES_IN_STORE_SUMMARY: usize = 4096;
+const MAX_OUTLINE_DIRECTORIES: usize = 4096;
 
 /// No tenant can have this name.
 const DELETED_TENANTS: &str = "*";
@@ -32,7 +32,7 @@ const DELETED_TENANTS: &str = "*";
 /// An outline of a store's tenants and upper directories. Releases exchange it as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct StoreDirectoryOutline {
+pub(crate) struct Outline {
     storage_id: String,
     /// By path, so that parents come first. The root's path is empty, and each name adds a slash and its encoding.
     directories: BTreeMap<String, DirectorySettings>,
@@ -55,7 +55,7 @@ pub(crate) struct StoreDirectoryOutline {
     earlier_stores: BTreeSet<String>,
 }
 
-impl StoreDirectoryOutline {
+impl Outline {
     pub(crate) fn is_empty(&self) -> bool {
         self.directories.is_empty()
     }
@@ -125,7 +125,7 @@ impl StoreDirectoryOutline {
 
     /// Notes which removals are new since the `last` outline. A store that replaces another has requested those that it
     /// had missed.
-    pub(crate) fn track_removals_since(&mut self, last: &StoreDirectoryOutline) {
+    pub(crate) fn track_removals_since(&mut self, last: &Outline) {
         let own = &self.storage_id;
         let mut cleared = last.cleared_stores.clone();
         cleared.retain(|name, _| name == DELETED_TENANTS || self.removals.contains_key(name));
@@ -177,7 +177,7 @@ impl StoreDirectoryOutline {
     }
 
     /// Parses the JSON form, ignoring trailing bytes left from a longer text. Incomplete JSON gives an empty result.
-    pub(crate) fn parse(text: &[u8]) -> StoreDirectoryOutline {
+    pub(crate) fn parse(text: &[u8]) -> Outline {
         let first = serde_json::Deserializer::from_slice(text).into_iter().next();
         first.and_then(|parsed| parsed.ok()).unwrap_or_default()
     }
@@ -187,18 +187,15 @@ impl StoreDirectoryOutline {
     }
 
     /// Reads the outline of directories that a store's last daemon saved, for the stand-in store at the next boot.
-    pub(crate) fn read_saved_in_store(store: &Path) -> StoreDirectoryOutline {
+    pub(crate) fn read_saved_in_store(store: &Path) -> Outline {
         let text = Dir::open_root(store)
             .and_then(|root| read_root_file(&root, layout::DIRECTORY_SKELETON_FILE, "the outline"));
-        StoreDirectoryOutline {
-            mount_quota: String::new(),
-            ..StoreDirectoryOutline::parse(&text.ok().flatten().unwrap_or_default())
-        }
+        Outline { mount_quota: String::new(), ..Outline::parse(&text.ok().flatten().unwrap_or_default()) }
     }
 
     /// Updates this outline of directories from the tenants of a store that another process has locked. A tenant keeps its
     /// directories unless a removal has cleared it since. `None` if the store is new, or is not the one summarized.
-    pub(crate) fn updated_from_tenants_on_disk(&self, store: &Path) -> Result<Option<StoreDirectoryOutline>> {
+    pub(crate) fn updated_from_tenants_on_disk(&self, store: &Path) -> Result<Option<Outline>> {
         let tenants = match Dir::open_root(&store.join(layout::DATA).join(layout::TENANTS)) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(None),
             opened => opened?,
@@ -224,7 +221,7 @@ impl StoreDirectoryOutline {
             directory.tenant = Some(TenantPart::new(epoch, TenantLimits::read(&top, &tenant)?));
             directories.insert(path, directory);
         }
-        Ok(Some(StoreDirectoryOutline {
+        Ok(Some(Outline {
             storage_id,
             directories,
             removals: self.removals.clone(),
@@ -244,22 +241,18 @@ fn pin_digest(tenant: &Tenant, path: &[u8]) -> u64 {
 impl StandInTransfer {
     /// Summarizes the store's tenants and upper directories, from which a stand-in store can start. Directories without a
     /// record are left out. Without `reads_disk`, or if a read fails, attributes come from the `last` outline.
-    pub(crate) fn build_directory_outline(
-        &self,
-        last: &StoreDirectoryOutline,
-        reads_disk: bool,
-    ) -> StoreDirectoryOutline {
-        let mut outline = StoreDirectoryOutline {
+    pub(crate) fn build_outline(&self, last: &Outline, reads_disk: bool) -> Outline {
+        let mut outline = Outline {
             storage_id: self.base.root.storage_id().to_string(),
             pins: self.pinned_keys(),
             earlier_stores: last.earlier_stores.clone(),
-            ..StoreDirectoryOutline::default()
+            ..Outline::default()
         };
         if last.is_of_another_store(&self.base.root) {
             outline.earlier_stores.insert(last.storage_id.clone());
         }
         outline.note_removals(
-            self.removing.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)),
+            self.remover.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)),
         );
         outline.note_removals(self.base.root.storage().applied().generations_by_scope());
         outline.note_removals(self.base.root.storage().removals_before_joining().generations_by_scope());
@@ -268,7 +261,7 @@ impl StandInTransfer {
         outline.track_removals_since(last);
         outline.mount_quota =
             self.quotas.runtime_quota_xattr_text().unwrap_or_else(|| last.mount_quota.clone());
-        let mut room = MAX_DIRECTORIES_IN_STORE_SUMMARY;
+        let mut room = MAX_OUTLINE_DIRECTORIES;
         let mut room_by_tenant = HashMap::new();
         let mut pending = VecDeque::from([(ROOT, String::new())]);
         while let Some((id, path)) = pending.pop_front() {
@@ -299,8 +292,8 @@ impl StandInTransfer {
             return pins;
         }
         for id in self.base.index.nodes_where(|node| node.pinned).filter(|id| self.records.is_pinned(*id)) {
-            let Ok((home, place)) = self.records.tenant_epoch_and_record_path(id) else { continue };
-            let digest = |path| pin_digest(&home.tenant, path);
+            let Ok((tenant_epoch, place)) = self.records.tenant_epoch_and_record_path(id) else { continue };
+            let digest = |path| pin_digest(&tenant_epoch.tenant, path);
             pins.extend(place.key.prefixes().map(digest));
             pins.extend([digest(b""), !digest(place.key.as_bytes())]);
         }
@@ -308,11 +301,11 @@ impl StandInTransfer {
     }
 
     /// Saves the outline of the store's directories in the store. `None` deletes it, for a daemon that will not update it.
-    pub(crate) fn save_directory_outline(&self, outline: Option<&StoreDirectoryOutline>) -> Result<()> {
+    pub(crate) fn save_outline(&self, outline: Option<&Outline>) -> Result<()> {
         // A store that somebody is deleting must get no new file.
         self.disk_check.require_store_files_exist()?;
-        // A removal may have run meanwhile. The lock orders this write with `prune_saved_directory_outline`.
-        let _order = self.removing.lock_tenants();
+        // A removal may have run meanwhile. The lock orders this write with `prune_saved_outline`.
+        let _order = self.remover.lock_tenants();
         match outline.map(|outline| self.outline_without_removed_dirs(outline)) {
             Some(outline) => write_root_file(
                 &self.base.root.dir,
@@ -325,19 +318,19 @@ impl StandInTransfer {
     }
 
     /// Takes the directories that removals have deleted out of the store's saved outline of its directories.
-    pub(crate) fn prune_saved_directory_outline(&self) -> Result<()> {
+    pub(crate) fn prune_saved_outline(&self) -> Result<()> {
         // Wait for a write that began before the removal.
-        drop(self.removing.lock_tenants());
-        let saved = StoreDirectoryOutline::read_saved_in_store(self.base.root.path.as_path());
+        drop(self.remover.lock_tenants());
+        let saved = Outline::read_saved_in_store(self.base.root.path.as_path());
         if self.outline_without_removed_dirs(&saved) == saved {
             return Ok(());
         }
         // If the pruned outline cannot be saved, delete the outline, because a full disk must not stop a removal.
-        self.save_directory_outline(Some(&saved)).or_else(|_| self.save_directory_outline(None))
+        self.save_outline(Some(&saved)).or_else(|_| self.save_outline(None))
     }
 
     /// Copies an outline of directories, without those of the tenants that a removal has cleared since it was made.
-    fn outline_without_removed_dirs(&self, outline: &StoreDirectoryOutline) -> StoreDirectoryOutline {
+    fn outline_without_removed_dirs(&self, outline: &Outline) -> Outline {
         let is_removed = |path: &str| {
             let (name, _) = path.strip_prefix('/')?.split_once('/')?;
             let epoch: u64 =
@@ -360,11 +353,7 @@ impl StandInTransfer {
 
     /// Makes the tenants and directories of the `last` store, which this one replaces. If this store `is_blank`, the
     /// directories that it already has get that store's settings too.
-    pub(in crate::store) fn recreate_dirs_of_previous_store(
-        &self,
-        last: &StoreDirectoryOutline,
-        is_blank: bool,
-    ) {
+    pub(in crate::store) fn recreate_dirs_of_previous_store(&self, last: &Outline, is_blank: bool) {
         for (path, directory) in last.directories() {
             let made = match (self.node_of_path(path), self.parent_and_name_of_path(path)) {
                 (Some(id), _) if is_blank => self.apply_directory_settings(id, directory),
@@ -379,7 +368,7 @@ impl StandInTransfer {
         }
     }
 
-    /// Finds the node of a path from the root, whose names are percent-encoded as in an [`StoreDirectoryOutline`].
+    /// Finds the node of a path from the root, whose names are percent-encoded as in an [`Outline`].
     pub(in crate::store) fn node_of_path(&self, path: &str) -> Option<NodeId> {
         path.split('/').skip(1).try_fold(ROOT, |dir, name| self.records.child(dir, &decode(name.as_bytes())?))
     }

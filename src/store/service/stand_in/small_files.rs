@@ -61,9 +61,10 @@ impl StandInTransfer {
         key: &Key,
         file: &File,
     ) -> Result<Option<RecordKind>> {
-        let home = self.records.tenant_epoch_of(dir)?;
-        let digest = Digest::of(&home.tenant, key.as_bytes(), RecordKind::File);
-        let judged = validate_record_file(file, os::stat(file)?, &home.tenant, home.epoch, digest)?;
+        let tenant_epoch = self.records.tenant_epoch_of(dir)?;
+        let digest = Digest::of(&tenant_epoch.tenant, key.as_bytes(), RecordKind::File);
+        let judged =
+            validate_record_file(file, os::stat(file)?, &tenant_epoch.tenant, tenant_epoch.epoch, digest)?;
         let RecordValidationResult::Valid { record, key: found } = judged else { return Ok(None) };
         let sum = read_sum(file)?.0;
         let is_intact =
@@ -71,7 +72,7 @@ impl StandInTransfer {
         let data = Dir::open_root(&opening.path.join(layout::DATA))?;
         // In this order, a closed value is either still staged or has taken the record's name away.
         let is_current =
-            !has_closed_value(&data, &home.tenant, key)? && is_whole_before_recovery(&data, file)?;
+            !has_closed_value(&data, &tenant_epoch.tenant, key)? && is_whole_before_recovery(&data, file)?;
         Ok((is_intact && is_current).then_some(record.kind))
     }
 }

@@ -117,7 +117,7 @@ impl SpaceAllocator {
         self.quotas.wake_background_eviction();
         self.quotas.sample_disk(0)?;
         for attempt in 0..limits::ROOM_TRIES {
-            let has_freed = self.evicting.evict_keys_to_free_inodes(1 << attempt, by) > 0
+            let has_freed = self.evictor.evict_keys_to_free_inodes(1 << attempt, by) > 0
                 || self.remove_empty_shard_directories() > 0;
             if !self.base.disk.is_at_min_free_inodes() {
                 return Ok(());
@@ -257,7 +257,7 @@ impl SpaceAllocator {
             .eviction_goal_of(&index, CapacityLimit::DiskBytes)
             .with_target_leaving_free(&index, room, most);
         drop(index);
-        self.evicting.evict_to_goal(self.evicting.cap_goal_to_useful_eviction(level, purpose), by).keys
+        self.evictor.evict_to_goal(self.evictor.cap_goal_to_useful_eviction(level, purpose), by).keys
     }
 
     /// Runs a step of a tenant's operation. If the filesystem refuses it for lack of blocks or inodes, evicts and retries:
@@ -275,7 +275,7 @@ impl SpaceAllocator {
                         log::debug!("evicting by an earlier sample of the disk: {e}");
                     }
                     let evicted = self
-                        .evicting
+                        .evictor
                         .evict_keys_to_free_inodes(1 << attempt, EvictionRequester::writer(tenant, None));
                     if self.remove_empty_shard_directories() == 0 && evicted == 0 {
                         return Err(e);

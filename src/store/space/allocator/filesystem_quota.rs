@@ -119,7 +119,7 @@ impl SpaceAllocator {
         let of_user = index.tenants().iter().filter(|tenant| user.is_some() && owner(tenant) == user);
         let largest =
             of_user.max_by_key(|tenant| tenant.charged_bytes().saturating_sub(tenant.protected_bytes()));
-        CapacityLimit::OwnerQuota(largest.map_or(writer, |tenant| tenant.home.number))
+        CapacityLimit::OwnerQuota(largest.map_or(writer, |tenant| tenant.number()))
     }
 
     /// Evicts a part of a limit's bytes, and waits until the filesystem has freed them. Returns whether it did.
@@ -133,7 +133,7 @@ impl SpaceAllocator {
         let part = (used / EVICT_ONE_IN_N_BYTES_PER_REFUSAL)
             .clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
         let target = used.saturating_sub(part).max(spared_bytes);
-        let evicted = self.evicting.evict_to_goal(EvictionGoal { limit, size: target, target }, by);
+        let evicted = self.evictor.evict_to_goal(EvictionGoal { limit, size: target, target }, by);
         // The victims of other evictors may have been enough.
         let has_evicted = evicted.keys > 0 || evicted.end == EvictionOutcome::Enough && used > target;
         if has_evicted {

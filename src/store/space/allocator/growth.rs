@@ -211,7 +211,7 @@ impl SpaceAllocator {
             return false;
         }
         log::warn!("a value of {bytes} bytes grew in place past its quota and is evicted");
-        self.evicting.evict(id, Reason::Overgrown).is_ok_and(|went| went)
+        self.evictor.evict(id, Reason::Overgrown).is_ok_and(|went| went)
     }
 
     /// Evicts a value that has outgrown the quota while it is still open for writing. Returns whether its key is gone.
@@ -219,7 +219,7 @@ impl SpaceAllocator {
         if self.base.index.lock().linked(id).is_err() {
             return true;
         }
-        match self.evicting.evict(id, Reason::Overgrown) {
+        match self.evictor.evict(id, Reason::Overgrown) {
             Ok(true) => {
                 log::warn!("a value that was edited in place has outgrown the quota and is evicted");
                 true

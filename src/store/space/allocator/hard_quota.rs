@@ -125,7 +125,7 @@ impl SpaceAllocator {
             tenant.never_evicts()
                 || tenant
                     .quota_bytes
-                    .is_none_or(|quota| index.bytes_against_tenant_quota(tenant.home.number) <= quota)
+                    .is_none_or(|quota| index.bytes_against_tenant_quota(tenant.number()) <= quota)
         };
         let is_granted =
             index.has_space_grant_of_at_least(id, size_bytes) && index.tenant_of(id).is_ok_and(fits);
@@ -195,7 +195,7 @@ impl SpaceAllocator {
         let tenant = index.tenant(number);
         let quota = tenant.quota_bytes.unwrap_or(u64::MAX);
         if index.bytes_against_tenant_quota(number) > quota.max(tenant_before) {
-            let name = &tenant.home.tenant;
+            let name = &tenant.tenant_epoch.tenant;
             let sentence = format!(
                 "tenant {name} never evicts and uses {tenant_before} of {quota} bytes; delete some of its keys, or raise its quota"
             );

@@ -53,10 +53,9 @@ impl SpaceAllocator {
                         EvictionRequester::Writer { tenant: put.tenant, replaces: put.replaces, adds, place };
                     (
                         level,
-                        self.evicting
+                        self.evictor
                             .evict_to_goal(
-                                self.evicting
-                                    .cap_goal_to_useful_eviction(level, DiskEvictionPurpose::Writing),
+                                self.evictor.cap_goal_to_useful_eviction(level, DiskEvictionPurpose::Writing),
                                 by,
                             )
                             .end,
@@ -146,12 +145,12 @@ impl SpaceAllocator {
         match remedy {
             FullLimitRemedy::Evict => {
                 state.level.limit == CapacityLimit::MaxKeys
-                    && self.evicting.must_fail_for_max_keys(state.level, put, adds)
+                    && self.evictor.must_fail_for_max_keys(state.level, put, adds)
             }
             FullLimitRemedy::TakeSurplus { bytes } => {
-                self.evicting.choose_victims_above_reserves(put, bytes, state.used)
+                self.evictor.choose_victims_above_reserves(put, bytes, state.used)
                     == Err(EvictionOutcome::Lacking)
-                    && self.evicting.tenant_with_most_empty_directories(state.level.limit).is_none()
+                    && self.evictor.tenant_with_most_empty_directories(state.level.limit).is_none()
             }
             FullLimitRemedy::Wait | FullLimitRemedy::ReclaimDirectories { .. } => false,
             FullLimitRemedy::Refuse => true,
@@ -166,13 +165,13 @@ impl SpaceAllocator {
         put: PutNeedingSpace,
         place: PutQueuePosition,
     ) -> Option<EvictionOutcome> {
-        let reclaim = || self.evicting.reclaim_directories_for_space(state.level.limit);
+        let reclaim = || self.evictor.reclaim_directories_for_space(state.level.limit);
         match remedy {
             FullLimitRemedy::TakeSurplus { bytes } => {
-                match self.evicting.choose_victims_above_reserves(put, bytes, state.used) {
+                match self.evictor.choose_victims_above_reserves(put, bytes, state.used) {
                     Err(EvictionOutcome::Lacking) if reclaim() => Some(EvictionOutcome::Enough),
                     victims => victims
-                        .map(|victims| self.evicting.evict_chosen_keys_above_reserves(victims, place))
+                        .map(|victims| self.evictor.evict_chosen_keys_above_reserves(victims, place))
                         .err(),
                 }
             }
@@ -199,7 +198,7 @@ impl SpaceAllocator {
                 UnevictableBytesTally::from_totals(&self.base.index.lock(), level.limit, Some(put.tenant));
             return error.for_lack_of(kept.shortage(adds.bytes, level.size));
         };
-        let tenant = self.base.index.lock().tenant(number).home.tenant.clone();
+        let tenant = self.base.index.lock().tenant(number).tenant_epoch.tenant.clone();
         let why = format!(
             "the value does not fit the quota of {} bytes of tenant {tenant}, {UNEVICTABLE_DATA_MESSAGE_PART}",
             level.size

@@ -28,7 +28,7 @@ pub(crate) struct SpaceAllocator {
     filesystem_quota_warning: Once,
     /// When a write that `--min-free` refused was last logged.
     min_free_logged_at: Mutex<Option<Instant>>,
-    evicting: Arc<Evictor>,
+    evictor: Arc<Evictor>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -41,14 +41,14 @@ impl SpaceAllocator {
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        evicting: &Arc<Evictor>,
+        evictor: &Arc<Evictor>,
     ) -> Self {
         SpaceAllocator {
             allocations: Mutex::default(),
             filesystem_quota: Mutex::default(),
             filesystem_quota_warning: Once::new(),
             min_free_logged_at: Mutex::default(),
-            evicting: Arc::clone(evicting),
+            evictor: Arc::clone(evictor),
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),

@@ -10,7 +10,7 @@ use super::SpaceAllocator;
 use crate::config::limits;
 use crate::error::Result;
 use crate::store::base::disk::free_space::{free_bytes_kept_by_eviction, free_bytes_to_keep_for_growth};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 use crate::store::base::index::tenant_entry::Usage;
 use crate::store::space::meter::tally::PutNeedingSpace;
@@ -70,7 +70,7 @@ impl SpaceAllocator {
         })?;
         // This comes last, so that it evicts nothing for a value that cannot fit, and sees the open keys just evicted.
         if grows {
-            self.evicting.evict_for_deleted_open_files(put, adds.bytes)?;
+            self.evictor.evict_for_deleted_open_files(put, adds.bytes)?;
         }
         Ok(reservation)
     }

@@ -34,7 +34,7 @@ use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::base::index::tenant_entry::TenantEntry;
 use crate::store::base::index::victims::Search;
 use crate::store::base::index::{Index, NodeId};
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::space::quotas::limit::{CapacityLimit, percent};
 
 /// Twice the empty directories that a full tenant keeps, so that reclaiming begins before the allowance is used up.
@@ -63,7 +63,7 @@ impl Evictor {
         let Some(own) = keys_per_byte(tenant.charged_keys() + 1, tenant) else { return Vec::new() };
         let above = index.tenants().iter().filter(|it| it.charged_keys() > self.share_of(most, claim(it)));
         let mut further: Vec<_> = above
-            .filter_map(|it| Some((keys_per_byte(it.charged_keys(), it)?, it.home.number)))
+            .filter_map(|it| Some((keys_per_byte(it.charged_keys(), it)?, it.number())))
             .filter(|(theirs, _)| *theirs >= own)
             .collect();
         further.sort_unstable();
@@ -72,7 +72,7 @@ impl Evictor {
 
     /// The keys that other tenants' reserves stand for, or that those tenants will never give back.
     fn keys_kept_for_others(&self, index: &Index, tenant: &TenantEntry, most: u64) -> u64 {
-        let others = index.tenants().iter().filter(|it| it.live && it.home.number != tenant.home.number);
+        let others = index.tenants().iter().filter(|it| it.live && it.number() != tenant.number());
         let kept = |it: &TenantEntry| {
             let held = if it.never_evicts() { it.charged_keys() } else { 0 };
             held.max(self.share_of(most, it.guaranteed_bytes()))
@@ -104,7 +104,7 @@ impl Evictor {
         let index = self.base.index.lock();
         let tenant = index.tenant_of(parent)?;
         if tenant.quota_bytes.is_some()
-            && index.open_node_count(tenant.home.number) >= self.allowance(&index, tenant, MIN_ALLOWANCE)
+            && index.open_node_count(tenant.number()) >= self.allowance(&index, tenant, MIN_ALLOWANCE)
         {
             return Err(Error::new(
                 Kind::TenantQuota,
@@ -131,7 +131,7 @@ impl Evictor {
 
     /// Whether a tenant may get another directory. Empty ones that exist only in memory are bounded by reclaiming.
     fn has_room_for_directory(&self, index: &Index, tenant: &TenantEntry) -> bool {
-        let Some(tally) = index.directories().get(&tenant.home.number) else { return true };
+        let Some(tally) = index.directories().get(&tenant.number()) else { return true };
         let in_memory = tally.empty_directory_count(DirectoryStorageCost::Memory) as u64;
         let exempt = DIRECTORIES_PER_VALUE * (index.nonempty_key_count(tenant) + in_memory);
         tally.count.saturating_sub(exempt) < self.allowed_directories(index, tenant)
@@ -150,16 +150,12 @@ impl Evictor {
         if self.has_room_for_directory(&index, tenant) {
             return Ok(());
         }
-        let (number, never_evicts) = (tenant.home.number, tenant.never_evicts());
+        let (number, never_evicts) = (tenant.number(), tenant.never_evicts());
         drop(index);
         crate::at_once::require_blocking_allowed("reclaiming directories")?;
         let reclaim = |cost| {
-            self.reclaim_empty_directories_of_tenant(
-                number,
-                cost,
-                limits::EVICTED_FOR_ROOM,
-                TimeSlice::endless(),
-            ) > 0
+            self.reclaim_empty_directories_of_tenant(number, cost, limits::EVICTED_FOR_ROOM, Turn::endless())
+                > 0
         };
         if !never_evicts
             && [DirectoryStorageCost::Inode, DirectoryStorageCost::Block].into_iter().any(reclaim)
@@ -182,7 +178,7 @@ impl Evictor {
             {
                 break;
             }
-            let number = tenant.home.number;
+            let number = tenant.number();
             let found = index.victim_of(Some(number), None, &[]);
             drop(index);
             crate::at_once::require_blocking_allowed("an eviction")?;

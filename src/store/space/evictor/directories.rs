@@ -29,7 +29,7 @@ use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::base::index::node::KernelForgetStage;
 use crate::store::base::index::tenant_entry::TenantEntry;
 use crate::store::base::index::{Index, NodeId};
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::space::quotas::limit::{CapacityLimit, EvictionGoal, percent};
 
 /// The limits that one tenant is close to.
@@ -78,7 +78,7 @@ impl NearlyFullLimits {
 
 impl Evictor {
     /// Deletes each tenant's empty directories beyond those it may keep. Returns whether the time slice ended first.
-    pub(in crate::store) fn reclaim_excess_empty_directories(&self, turn: TimeSlice) -> bool {
+    pub(in crate::store) fn reclaim_excess_empty_directories(&self, turn: Turn) -> bool {
         let space = self.quotas.sample_disk(0).ok();
         let lacks_inodes = space.is_some_and(|space| {
             space.available_inodes
@@ -97,8 +97,7 @@ impl Evictor {
                 keys: tenant.usage.keys,
                 most_directories: self.allowed_directories(&index, tenant),
             };
-            let of_cost =
-                |cost| (tenant.home.number, cost, pressure.empty_directories_to_reclaim(tally, cost));
+            let of_cost = |cost| (tenant.number(), cost, pressure.empty_directories_to_reclaim(tally, cost));
             surplus.extend(
                 [DirectoryStorageCost::Memory, DirectoryStorageCost::Inode, DirectoryStorageCost::Block]
                     .map(of_cost)
@@ -124,7 +123,7 @@ impl Evictor {
                 tenant,
                 DirectoryStorageCost::Block,
                 limits::EVICTED_FOR_ROOM,
-                TimeSlice::endless(),
+                Turn::endless(),
             ) > 0
         })
     }
@@ -140,7 +139,7 @@ impl Evictor {
         let only = limit.tenant();
         let index = self.base.index.lock();
         let tenants = tenants_with_reclaimable_dirs(&index).map(|(tenant, tally)| {
-            (tally.empty_directory_count(DirectoryStorageCost::Block), tenant.home.number)
+            (tally.empty_directory_count(DirectoryStorageCost::Block), tenant.number())
         });
         let (empty, tenant) = tenants.filter(|(_, number)| only.is_none_or(|only| only == *number)).max()?;
         (empty > 0).then_some(tenant)
@@ -160,7 +159,7 @@ impl Evictor {
         };
         let of_bytes = self
             .quotas
-            .eviction_goals_for_tenant(index, tenant.home.number)
+            .eviction_goals_for_tenant(index, tenant.number())
             .into_iter()
             .filter(|level| !level.limit.counts_keys());
         let size = |level: EvictionGoal| {
@@ -181,7 +180,7 @@ impl Evictor {
         tenant: TenantNumber,
         cost: DirectoryStorageCost,
         count: usize,
-        turn: TimeSlice,
+        turn: Turn,
     ) -> usize {
         let mut candidates =
             self.base.index.lock().empty_directories(tenant, cost, limits::DIRECTORY_RECLAIM_SAMPLE_SIZE);
@@ -233,5 +232,5 @@ impl Evictor {
 fn tenants_with_reclaimable_dirs(index: &Index) -> impl Iterator<Item = (&TenantEntry, &DirectoryTally)> {
     let all =
         index.directories().iter().filter_map(|(number, tally)| Some((index.try_tenant(*number)?, tally)));
-    all.filter(|(tenant, _)| !tenant.never_evicts() && !index.is_tenant_closed_by_removal(tenant.home.number))
+    all.filter(|(tenant, _)| !tenant.never_evicts() && !index.is_tenant_closed_by_removal(tenant.number()))
 }

@@ -8,7 +8,7 @@ use crate::error::{Kind, Result};
 use crate::os::Timespec;
 use crate::store::base::index::NodeId;
 use crate::store::base::index::expiry::time_between;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::counters::Reason;
 
 impl Evictor {
@@ -25,7 +25,7 @@ impl Evictor {
 
     /// Scans one batch of keys for times to live, and deletes one batch of expired keys, each for one time slice at most.
     /// Returns the time until there is more to do.
-    pub(in crate::store) fn scan_deadlines_and_delete_expired(&self, turn: TimeSlice) -> Duration {
+    pub(in crate::store) fn scan_deadlines_and_delete_expired(&self, turn: Turn) -> Duration {
         if !self.lifetimes.ttl_tracking_state().is_any_ttl_in_use() || !self.base.settings.evicts {
             return Duration::MAX;
         }
@@ -38,7 +38,7 @@ impl Evictor {
     }
 
     /// Deletes one batch of expired keys, the earliest first. Returns whether more may be due.
-    fn delete_batch_of_expired_keys(&self, turn: TimeSlice) -> bool {
+    fn delete_batch_of_expired_keys(&self, turn: Turn) -> bool {
         let now = Timespec::now();
         let due = self.base.index.lock().deadlines.due_keys(now, limits::EXPIRED_AT_ONCE);
         let _batch = self.records.begin_legacy_eviction_batch();

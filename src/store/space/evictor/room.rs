@@ -46,7 +46,7 @@ use crate::at_once::assert_off_event_loop;
 use crate::config::limits;
 use crate::store::base::index::NodeId;
 use crate::store::base::index::waiting::PutQueuePosition;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::counters::Reason;
 use crate::store::space::quotas::limit::{CapacityLimit, EvictionGoal, percent};
 
@@ -90,15 +90,15 @@ impl Evictor {
         level: EvictionGoal,
         by: EvictionRequester,
     ) -> EvictionResult {
-        self.evict_to_goal_in_time_slice(level, by, TimeSlice::endless())
+        self.evict_to_goal_in_turn(level, by, Turn::endless())
     }
 
     /// Like [`Evictor::evict_to_goal`], but stops when the time slice `turn` is over.
-    pub(super) fn evict_to_goal_in_time_slice(
+    pub(super) fn evict_to_goal_in_turn(
         &self,
         level: EvictionGoal,
         by: EvictionRequester,
-        turn: TimeSlice,
+        turn: Turn,
     ) -> EvictionResult {
         assert_off_event_loop("eviction");
         let reason =
@@ -128,7 +128,7 @@ impl Evictor {
                         // Enough space has just been freed. The put must recheck the limit, as another put may take it.
                         break EvictionOutcome::Enough;
                     }
-                    let may_pass = level.is_blocked_only_by_timed_pins(&index, lacking, by.usage_to_add());
+                    let may_pass = level.is_blocked_only_by_retentions(&index, lacking, by.usage_to_add());
                     break if may_pass { EvictionOutcome::MayPass } else { end };
                 }
             }

@@ -11,7 +11,7 @@ use crate::store::space::quotas::limit::CapacityLimit;
 
 /// How much one put may still evict from its own tenant's reserve (guaranteed space), to meet one capacity limit.
 pub(super) struct OwnReserveEvictionBudget<'a> {
-    evicting: &'a Evictor,
+    evictor: &'a Evictor,
     tenant: TenantNumber,
     limit: CapacityLimit,
     /// The amount that may still be evicted, in the limit's unit.
@@ -21,7 +21,7 @@ pub(super) struct OwnReserveEvictionBudget<'a> {
 impl<'a> OwnReserveEvictionBudget<'a> {
     /// Computes the budget of a put that `adds` this much. `short` is by how much the limit is exceeded, including the put.
     pub(super) fn new(
-        evicting: &'a Evictor,
+        evictor: &'a Evictor,
         tenant: TenantNumber,
         limit: CapacityLimit,
         adds: Usage,
@@ -35,7 +35,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
             CapacityLimit::Inodes => adds.keys,
             CapacityLimit::DiskBytes => {
                 // One more block allows for the growth of the store's own directories.
-                let mut credits = evicting.swap_credits.lock();
+                let mut credits = evictor.swap_credits.lock();
                 let needs = adds.bytes + GRANT_BLOCK_BYTES;
                 // Bytes that earlier puts evicted in excess are forgotten once the disk lacks no more than this put needs.
                 let credit = credits.remove(&tenant).filter(|_| short > needs).unwrap_or(0);
@@ -43,7 +43,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
                 needs.saturating_sub(credit)
             }
         };
-        OwnReserveEvictionBudget { evicting, tenant, limit, left }
+        OwnReserveEvictionBudget { evictor, tenant, limit, left }
     }
 
     pub(super) fn has_budget_left(&self) -> bool {
@@ -54,7 +54,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
     pub(super) fn note_evicted(&mut self, bytes: u64) {
         let freed = self.limit.amount_in(Usage { bytes, keys: 1 });
         if self.limit == CapacityLimit::DiskBytes && freed > self.left {
-            *self.evicting.swap_credits.lock().entry(self.tenant).or_default() += freed - self.left;
+            *self.evictor.swap_credits.lock().entry(self.tenant).or_default() += freed - self.left;
         }
         self.left = self.left.saturating_sub(freed);
     }

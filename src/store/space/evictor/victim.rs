@@ -6,7 +6,7 @@ use super::Evictor;
 use crate::error::{Error, Result};
 use crate::os::Timespec;
 use crate::store::base::disk::AppliedDiskChange;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::{Node, NodeId};
 use crate::store::base::report::errors::ErrorSubject;
 use crate::store::counters::Reason;

@@ -20,7 +20,7 @@ use crate::store::base::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::base::index::victims::{Search, VictimSearchExclusions};
 use crate::store::base::index::waiting::PutQueuePosition;
 use crate::store::base::index::{Index, NodeId};
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::space::meter::tally::PutNeedingSpace;
 use crate::store::space::quotas::limit::{CapacityLimit, EvictionGoal};
 
@@ -76,7 +76,7 @@ impl EvictionRequester {
 
 /// A key that no other evictor chooses until this is dropped. Dropping it locks the index.
 pub(super) struct ClaimedVictim<'a> {
-    evicting: &'a Evictor,
+    evictor: &'a Evictor,
     pub(super) id: NodeId,
     bytes: u64,
     is_from_reserve: bool,
@@ -84,27 +84,27 @@ pub(super) struct ClaimedVictim<'a> {
 
 impl<'a> ClaimedVictim<'a> {
     fn claim(
-        evicting: &'a Evictor,
+        evictor: &'a Evictor,
         index: &mut Index,
         id: NodeId,
         is_from_reserve: bool,
         place: PutQueuePosition,
     ) -> Self {
         index.begin_eviction(id, place);
-        ClaimedVictim { evicting, id, bytes: index.charge_of(id), is_from_reserve }
+        ClaimedVictim { evictor, id, bytes: index.charge_of(id), is_from_reserve }
     }
 }
 
 impl Drop for ClaimedVictim<'_> {
     fn drop(&mut self) {
-        self.evicting.base.index.lock().end_eviction(self.id);
-        self.evicting.departed.notify_all();
+        self.evictor.base.index.lock().end_eviction(self.id);
+        self.evictor.departed.notify_all();
     }
 }
 
 /// Chooses the victims of one eviction, one at a time.
 pub(super) struct VictimChooser<'a> {
-    evicting: &'a Evictor,
+    evictor: &'a Evictor,
     level: EvictionGoal,
     by: EvictionRequester,
     payers: Vec<TenantNumber>,
@@ -132,23 +132,23 @@ enum VictimChoice {
 }
 
 impl<'a> VictimChooser<'a> {
-    pub(super) fn new(evicting: &'a Evictor, level: EvictionGoal, by: EvictionRequester) -> Self {
-        let index = evicting.base.index.lock();
-        let payers = evicting.tenants_over_their_share(&index, level);
+    pub(super) fn new(evictor: &'a Evictor, level: EvictionGoal, by: EvictionRequester) -> Self {
+        let index = evictor.base.index.lock();
+        let payers = evictor.tenants_over_their_share(&index, level);
         let is_bounded = level.limit.limits_disk_blocks_or_inodes() || by == EvictionRequester::Command;
         let most = if is_bounded { level.usage_above_target(&index) } else { u64::MAX };
-        VictimChooser { evicting, level, by, payers, stuck: Vec::new(), most, is_patient: true, swap: None }
+        VictimChooser { evictor, level, by, payers, stuck: Vec::new(), most, is_patient: true, swap: None }
     }
 
     /// Claims the next victim, or says how the eviction ends. It may wait for the victims of other evictors, but not
     /// beyond the end of `turn`.
-    pub(super) fn claim_next(&mut self, turn: TimeSlice) -> Result<ClaimedVictim<'a>, EvictionOutcome> {
-        let evicting = self.evicting;
+    pub(super) fn claim_next(&mut self, turn: Turn) -> Result<ClaimedVictim<'a>, EvictionOutcome> {
+        let evictor = self.evictor;
         let deadline = Instant::now() + turn.time_left().min(limits::VICTIM_DELETION_TIMEOUT);
         // An evictor that finds no victim waits only for the keys being deleted now, since new ones may never stop coming.
         let mut awaited = None;
         loop {
-            let mut index = evicting.base.index.lock();
+            let mut index = evictor.base.index.lock();
             let lacking = self.by.amount_still_to_free(&index, self.level);
             if lacking == 0 || self.most == 0 {
                 return Err(EvictionOutcome::Enough);
@@ -156,7 +156,7 @@ impl<'a> VictimChooser<'a> {
             match self.find_victim(&mut index) {
                 VictimChoice::Take { id, is_from_reserve } => {
                     return Ok(ClaimedVictim::claim(
-                        evicting,
+                        evictor,
                         &mut index,
                         id,
                         is_from_reserve,
@@ -179,7 +179,7 @@ impl<'a> VictimChooser<'a> {
                     }
                 }
             }
-            let was_woken = IndexLockGuard::wait_until(&mut index, &evicting.departed, deadline);
+            let was_woken = IndexLockGuard::wait_until(&mut index, &evictor.departed, deadline);
             if !was_woken && turn.is_over() {
                 return Err(EvictionOutcome::TurnOver);
             }
@@ -209,7 +209,7 @@ impl<'a> VictimChooser<'a> {
             return VictimChoice::Wait;
         }
         let except = keys_excluded_from_eviction(self.level, None, &self.stuck);
-        let search = self.evicting.next_victim(index, self.level, self.by, &mut self.payers, except);
+        let search = self.evictor.next_victim(index, self.level, self.by, &mut self.payers, except);
         match (search, self.by) {
             (Search::Nothing, EvictionRequester::Writer { tenant, replaces, .. }) => {
                 self.find_victim_in_reserves(index, PutNeedingSpace { tenant, replaces })
@@ -225,7 +225,7 @@ impl<'a> VictimChooser<'a> {
         let spares_reserve = match level.limit {
             CapacityLimit::Quota => index.fits_reserve(put.tenant, adds.bytes),
             CapacityLimit::MaxKeys => {
-                level.is_blocked_only_by_timed_pins(index, self.by.amount_still_to_free(index, level), adds)
+                level.is_blocked_only_by_retentions(index, self.by.amount_still_to_free(index, level), adds)
             }
             _ => false,
         };
@@ -233,7 +233,7 @@ impl<'a> VictimChooser<'a> {
             return VictimChoice::NoVictim(EvictionOutcome::MayPass);
         }
         let short = level.limit.used(index).saturating_sub(level.size);
-        let new = || OwnReserveEvictionBudget::new(self.evicting, put.tenant, level.limit, adds, short);
+        let new = || OwnReserveEvictionBudget::new(self.evictor, put.tenant, level.limit, adds, short);
         if !self.swap.get_or_insert_with(new).has_budget_left() {
             return self.choice_from_search_result(index, Search::Nothing, true);
         }
@@ -246,7 +246,7 @@ impl<'a> VictimChooser<'a> {
             return VictimChoice::Wait;
         }
         let except = keys_excluded_from_eviction(level, put.replaces, &self.stuck);
-        let search = self.evicting.next_reserved_victim(index, level, put.tenant, except);
+        let search = self.evictor.next_reserved_victim(index, level, put.tenant, except);
         self.choice_from_search_result(index, search, true)
     }
 
@@ -276,7 +276,7 @@ impl<'a> VictimChooser<'a> {
                 VictimChoice::NoVictim(EvictionOutcome::RoomComes)
             }
             Search::Nothing => {
-                VictimChoice::NoVictim(self.evicting.outcome_without_victim(index, self.level.limit))
+                VictimChoice::NoVictim(self.evictor.outcome_without_victim(index, self.level.limit))
             }
         }
     }
@@ -317,7 +317,7 @@ impl Evictor {
         let mut chosen = Vec::new();
         let mut victims = Vec::new();
         let is_surplus = |index: &Index, id| {
-            index.tenant_of(id).is_ok_and(|it| it.reserve_bytes > 0 && it.home.number != put.tenant)
+            index.tenant_of(id).is_ok_and(|it| it.reserve_bytes > 0 && it.number() != put.tenant)
         };
         let index = self.base.index.lock();
         let leaving = index.keys_being_evicted(None).filter(|id| is_surplus(&index, *id));
@@ -374,7 +374,7 @@ impl Evictor {
         let mut payers = self.tenants_over_their_share(&index, level);
         let by = EvictionRequester::writer(put.tenant, put.replaces);
         let lacking = level.usage_above_target(&index);
-        let needed = lacking.min(level.shortfall_minus_timed_pin_usage(&index, lacking, adds));
+        let needed = lacking.min(level.shortfall_beside_retentions(&index, lacking, adds));
         let mut chosen = Vec::new();
         while (chosen.len() as u64) < needed {
             let except = VictimSearchExclusions {
@@ -490,7 +490,7 @@ impl Evictor {
             .filter(|tenant| self.tenant_usage_above_share_of_limit(index, tenant, level) > 0)
             .collect();
         over.sort_by_key(|tenant| self.tenant_usage_above_share_of_limit(index, tenant, level));
-        over.into_iter().map(|tenant| tenant.home.number).collect()
+        over.into_iter().map(|tenant| tenant.number()).collect()
     }
 
     /// How many bytes or keys a tenant uses beyond its share of a limit; 0 for a tenant without a quota. Of a limit on
@@ -504,7 +504,7 @@ impl Evictor {
         let Some(quota) = tenant.quota_bytes else { return 0 };
         if !level.limit.counts_keys() {
             let open = if level.limit.limits_disk_blocks_or_inodes() {
-                index.open_bytes.total_bytes_of_tenant(tenant.home.number)
+                index.open_bytes.total_bytes_of_tenant(tenant.number())
             } else {
                 0
             };

@@ -10,7 +10,7 @@ use super::admission::EvictionOutcome;
 use super::relief::DiskEvictionPurpose;
 use super::victims::EvictionRequester;
 use crate::store::base::disk::free_space::free_bytes_to_keep_for_growth;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::space::quotas::limit::{CapacityLimit, EvictionGoal, percent};
 
 /// The background evictions that ran out of time, and that the next round of periodic work continues.
@@ -27,12 +27,12 @@ tables!(UnfinishedEvictions { evictions });
 impl Evictor {
     /// Brings each limit that is above its high watermark down to the low one, however long that takes.
     pub(in crate::store) fn evict_to_watermarks(&self) {
-        self.run_background_eviction_round(TimeSlice::endless());
+        self.run_background_eviction_round(Turn::endless());
     }
 
     /// One round of background eviction. The tenants' limits share the time slice `turn`, and each limit of the store gets
     /// a slice of its own. Returns whether work is left.
-    pub(in crate::store) fn run_background_eviction_round(&self, turn: TimeSlice) -> bool {
+    pub(in crate::store) fn run_background_eviction_round(&self, turn: Turn) -> bool {
         let mut unfinished = std::mem::take(&mut *self.unfinished.lock());
         let has_skipped_tenants = self.evict_for_tenants(&mut unfinished, turn);
         for limit in [CapacityLimit::Quota, CapacityLimit::MaxKeys] {
@@ -46,7 +46,7 @@ impl Evictor {
     }
 
     /// Evicts for the tenants' limits in rotation. Returns whether the time slice ended before the last of them.
-    fn evict_for_tenants(&self, unfinished: &mut UnfinishedEvictions, turn: TimeSlice) -> bool {
+    fn evict_for_tenants(&self, unfinished: &mut UnfinishedEvictions, turn: Turn) -> bool {
         let limits = self.limits_of_tenants();
         unfinished.evictions.retain(|limit, _| limit.tenant().is_none() || limits.contains(limit));
         let first = std::mem::take(&mut unfinished.first_tenant);
@@ -63,7 +63,7 @@ impl Evictor {
         let mut index = self.base.index.lock();
         index.drop_removed_tenants();
         let with_quota = index.tenants().iter().filter(|t| t.live && t.quota_bytes.is_some());
-        let mut limits: Vec<_> = with_quota.map(|t| CapacityLimit::TenantQuota(t.home.number)).collect();
+        let mut limits: Vec<_> = with_quota.map(|t| CapacityLimit::TenantQuota(t.number())).collect();
         let exists = |number| index.try_tenant(number).is_some_and(|tenant| tenant.live);
         let with_owner_quota =
             self.quotas.learned_filesystem_quotas().prune_and_list_tenants(Instant::now(), exists);
@@ -71,7 +71,7 @@ impl Evictor {
         limits
     }
 
-    fn evict_for_disk(&self, unfinished: &mut UnfinishedEvictions, turn: TimeSlice) {
+    fn evict_for_disk(&self, unfinished: &mut UnfinishedEvictions, turn: Turn) {
         let stored = CapacityLimit::DiskBytes.used_by_published_records(&self.base.index.lock());
         let Ok(space) =
             self.quotas.sample_disk(stored - percent(stored, self.base.settings.quota.high_percent))
@@ -99,7 +99,7 @@ impl Evictor {
         limit: CapacityLimit,
         ahead: u64,
         unfinished: &mut UnfinishedEvictions,
-        turn: TimeSlice,
+        turn: Turn,
     ) -> u64 {
         let left = unfinished.evictions.remove(&limit);
         let index = self.base.index.lock();
@@ -112,7 +112,7 @@ impl Evictor {
             level.target = level.target.max(limit.used(&index).saturating_sub(left));
         }
         drop(index);
-        let evicted = self.evict_to_goal_in_time_slice(
+        let evicted = self.evict_to_goal_in_turn(
             self.cap_goal_to_useful_eviction(level, DiskEvictionPurpose::Writing),
             EvictionRequester::Keeper,
             turn,

@@ -34,21 +34,21 @@ impl KeyLifetimes {
         }
         // Update the index before the record, so that the tenant's limit is checked and used up under one lock.
         let mut index = self.base.index.lock();
-        let old = index.pinned_until(id);
+        let old = index.retained_until(id);
         let tenant = index.linked(id)?.tenant;
         if old >= Some(until) || index.is_pinned_for_ever(id) {
             return Ok(());
         }
         if old.is_none() {
-            self.require_within_timed_pin_limit(
+            self.require_within_retention_limit(
                 &mut index,
                 tenant,
                 Usage { bytes: attr.allocated_bytes(), keys: 1 },
             )?;
         }
-        index.set_pinned_until(id, Some(until))?;
+        index.set_retained_until(id, Some(until))?;
         drop(index);
-        let undo = |e| self.base.index.lock().set_pinned_until(id, old).and(Err(e));
+        let undo = |e| self.base.index.lock().set_retained_until(id, old).and(Err(e));
         self.write_retention_end(file, Some(until)).or_else(undo)?;
         // The xattr may take a new block, which shows only after writing it. A tenant that never evicts needs quota for it.
         let grown = os::stat(file)?.allocated_bytes().saturating_sub(attr.allocated_bytes());
@@ -68,7 +68,7 @@ impl KeyLifetimes {
     ) -> Result<bool> {
         let until = retention_end_after(seconds);
         let mut index = self.base.index.lock();
-        let Some(old) = index.pinned_until(id) else { return Ok(false) };
+        let Some(old) = index.retained_until(id) else { return Ok(false) };
         if old < until {
             index.set_retention_deadline(id, until);
             drop(index);
@@ -106,7 +106,7 @@ impl KeyLifetimes {
 
     /// For how many more seconds a linked value is protected from eviction, if its protection has a deadline.
     pub(crate) fn retention_seconds_left(&self, id: NodeId) -> Option<u32> {
-        self.base.index.lock().pinned_until(id).and_then(seconds_left)
+        self.base.index.lock().retained_until(id).and_then(seconds_left)
     }
 
     /// For how many more seconds a staged or unlinked file is to be protected from eviction, according to its attribute.

@@ -22,7 +22,7 @@ use crate::store::base::index::expiry::time_between;
 use crate::store::base::index::retentions::RetentionEndUnixSeconds;
 use crate::store::base::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::base::index::{Index, NodeId};
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::space::quotas::limit::{CapacityLimit, EvictionGoal, percent};
 use crate::store::space::quotas::pins::CountedPins;
 
@@ -120,7 +120,7 @@ impl KeyLifetimes {
     }
 
     /// Fails, and counts the refusal, if pinning `more` until a deadline would exceed the limits of tenant `number`.
-    pub(in crate::store) fn require_within_timed_pin_limit(
+    pub(in crate::store) fn require_within_retention_limit(
         &self,
         index: &mut Index,
         number: TenantNumber,
@@ -142,7 +142,7 @@ impl KeyLifetimes {
         };
         let sentence = format!(
             "tenant {} has {has} {unit} pinned or retained, and may retain up to {most}, which leaves room for new values",
-            own.home.tenant
+            own.tenant_epoch.tenant
         );
         index.traffic.count_refused_retention(number);
         Err(Error::new(Kind::TenantQuota, sentence))
@@ -157,10 +157,10 @@ impl KeyLifetimes {
         let keys = smaller(CapacityLimit::MaxKeys, CapacityLimit::Inodes);
         let most_percent = MAX_RETAINED_PERCENT_OF_STORE
             .min(self.base.settings.quota.low_percent.saturating_sub(LOW_WATERMARK_MARGIN_PERCENT));
-        let number = own.home.number;
+        let number = own.number();
         let mut reserved = 0_u64;
         let mut taken = 0_u64;
-        for other in index.tenants().iter().filter(|t| t.live && t.home.number != number) {
+        for other in index.tenants().iter().filter(|t| t.live && t.number() != number) {
             reserved = reserved.saturating_add(other.guaranteed_bytes());
             taken = taken.saturating_add(other.guaranteed_bytes().max(other.pinned_bytes));
         }
@@ -182,7 +182,7 @@ impl KeyLifetimes {
     }
 
     /// Unpins the keys whose protection from eviction is over, for one time slice. Returns the time until more is due.
-    pub(in crate::store) fn end_due_retentions(&self, turn: TimeSlice) -> Duration {
+    pub(in crate::store) fn end_due_retentions(&self, turn: Turn) -> Duration {
         if !self.has_had_retentions() {
             return Duration::MAX;
         }
@@ -201,7 +201,7 @@ impl KeyLifetimes {
         let mut index = self.base.index.lock();
         let due = index.retentions.expired_slots(now_unix_seconds(), limits::EXPIRED_AT_ONCE);
         let mut ended: Vec<_> = due.map(|slot| index.id_of(slot)).collect();
-        ended.retain(|id| index.set_pinned_until(*id, None).is_ok());
+        ended.retain(|id| index.set_retained_until(*id, None).is_ok());
         IndexLockGuard::unlock_fair(index);
         // Pinned keys are not in the expiry queue, so the background thread must read these keys' TTL deadlines again.
         self.ttl_tracking_state().queue_keys_for_deadline_read(&ended);
@@ -216,10 +216,10 @@ impl KeyLifetimes {
         bytes: u64,
     ) -> Result<()> {
         let mut index = self.base.index.lock();
-        let Some(node) = index.pinned_until(id).map(|_| index.at(id.slot())) else { return Ok(()) };
+        let Some(node) = index.retained_until(id).map(|_| index.at(id.slot())) else { return Ok(()) };
         let tenant = node.tenant;
         let more = Usage { bytes: bytes.saturating_sub(node.bytes()), keys: 0 };
-        let Err(e) = self.require_within_timed_pin_limit(&mut index, tenant, more) else { return Ok(()) };
+        let Err(e) = self.require_within_retention_limit(&mut index, tenant, more) else { return Ok(()) };
         drop(index);
         log::info!("a value grew in place and is no longer retained: {e}");
         self.end_retention(id, file)
@@ -228,23 +228,23 @@ impl KeyLifetimes {
     /// Ends a linked key's protection from eviction before its deadline, in the record and in the index.
     pub(in crate::store) fn end_retention(&self, id: NodeId, file: &File) -> Result<()> {
         self.write_retention_end(file, None)?;
-        self.base.index.lock().set_pinned_until(id, None)
+        self.base.index.lock().set_retained_until(id, None)
     }
 }
 
 impl EvictionGoal {
     /// Returns whether only keys pinned until a deadline block a put that `adds` this usage and must still free `lacking`.
-    pub(in crate::store) fn is_blocked_only_by_timed_pins(
+    pub(in crate::store) fn is_blocked_only_by_retentions(
         &self,
         index: &Index,
         lacking: u64,
         adds: Usage,
     ) -> bool {
-        self.shortfall_minus_timed_pin_usage(index, lacking, adds) == 0
+        self.shortfall_beside_retentions(index, lacking, adds) == 0
     }
 
     /// How much of its shortfall `lacking` a put must free, given that it may exceed the limit by the keys with timed pins.
-    pub(in crate::store) fn shortfall_minus_timed_pin_usage(
+    pub(in crate::store) fn shortfall_beside_retentions(
         &self,
         index: &Index,
         lacking: u64,
@@ -253,13 +253,13 @@ impl EvictionGoal {
         // If usage far exceeds the limit, the eviction target is above the limit too, so `lacking` is too low.
         let excess =
             self.limit.used(index).saturating_add(self.limit.amount_in(adds)).saturating_sub(self.size);
-        lacking.max(excess).saturating_sub(index.timed_pin_usage_under_limit(self.limit))
+        lacking.max(excess).saturating_sub(index.retained_under_limit(self.limit))
     }
 }
 
 impl Index {
     /// How much of a limit the keys pinned until a deadline use. A put may exceed the limit by that much, rather than fail.
-    pub(in crate::store) fn timed_pin_usage_under_limit(&self, limit: CapacityLimit) -> u64 {
+    pub(in crate::store) fn retained_under_limit(&self, limit: CapacityLimit) -> u64 {
         let tenant = limit.tenant().and_then(|number| self.try_tenant(number));
         if tenant.is_some_and(TenantEntry::never_evicts) {
             return 0;

@@ -37,7 +37,7 @@ use crate::store::base::index::NodeId;
 use crate::store::base::index::expiry::{KeyExpiryData, time_between};
 use crate::store::base::index::listing::ListedEntry;
 use crate::store::base::policy::Slot;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::records::lookup::LockedKey;
 use crate::sync::Mutex;
 
@@ -280,7 +280,7 @@ impl KeyLifetimes {
     }
 
     /// Reads the TTL deadlines of keys whose timed pin has ended, for one time slice. Returns whether some may be left.
-    pub(super) fn read_queued_expiry_deadlines(&self, turn: TimeSlice) -> bool {
+    pub(super) fn read_queued_expiry_deadlines(&self, turn: Turn) -> bool {
         loop {
             let Some(id) = self.ttls.unread.lock().pop() else { return false };
             self.read_deadline(id);
@@ -302,7 +302,7 @@ impl KeyLifetimes {
     }
 
     /// Reads the expiry deadlines of the next batch of keys in the background scan. Returns whether batches remain.
-    pub(in crate::store) fn scan_for_deadlines(&self, turn: TimeSlice) -> bool {
+    pub(in crate::store) fn scan_for_deadlines(&self, turn: Turn) -> bool {
         let round = *self.ttls.round.lock();
         if round.at == Slot::MAX {
             return false;

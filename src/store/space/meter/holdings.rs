@@ -254,7 +254,8 @@ impl SpaceMeter {
         shortage: OpenFileSpaceShortage,
     ) -> Error {
         let own = holdings.tenants.get(&number).copied().unwrap_or_default();
-        let Some(tenant) = self.base.index.lock().try_tenant(number).map(|t| t.home.tenant.clone()) else {
+        let Some(tenant) = self.base.index.lock().try_tenant(number).map(|t| t.tenant_epoch.tenant.clone())
+        else {
             return Error::no_key();
         };
         let why = match shortage {
@@ -292,7 +293,7 @@ impl SpaceMeter {
         if !index.holds_more_than_quota(number) {
             return Ok(());
         }
-        let tenant = index.tenant(number).home.tenant.clone();
+        let tenant = index.tenant(number).tenant_epoch.tenant.clone();
         drop(index);
         let sentence = format!(
             "tenant {tenant} holds more than its quota in open files, including deleted ones, so a write was \

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::os::{self, Attr, has_excess_blocks};
 use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::base::index::{Index, NodeId, ROOT};
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::records::lookup::LockedKey;
 
 /// How many extents fit into an ext4 inode. A file with more needs extra blocks for an extent tree, and those appear in
@@ -80,7 +80,7 @@ impl SpaceMeter {
     }
 
     /// Measures the values whose disk usage is due for a recheck, for one time slice. Returns the time until the next.
-    pub(in crate::store) fn remeasure_due_values(&self, turn: TimeSlice) -> Duration {
+    pub(in crate::store) fn remeasure_due_values(&self, turn: Turn) -> Duration {
         let now = Instant::now();
         loop {
             let due = self.base.index.lock().recounts.take_due(now, 1);

@@ -71,7 +71,7 @@ impl UnevictableBytesTally {
                     - with_retained
             }
         };
-        let retained = index.timed_pin_usage_under_limit(limit);
+        let retained = index.retained_under_limit(limit);
         UnevictableBytesTally {
             pinned: with_retained - retained,
             retained,
@@ -152,7 +152,7 @@ impl SpaceMeter {
         }
         let live = index.tenants().iter().filter(|tenant| tenant.live);
         let in_reserves =
-            live.map(|t| t.reserve_bytes.saturating_sub(pinned(CapacityLimit::TenantQuota(t.home.number))));
+            live.map(|t| t.reserve_bytes.saturating_sub(pinned(CapacityLimit::TenantQuota(t.number()))));
         in_reserves.fold(self.quotas.quota_bytes().saturating_sub(pinned(CapacityLimit::Quota)), u64::max)
     }
 
@@ -228,7 +228,7 @@ impl SpaceMeter {
         let spared = self.values_skipped_by_eviction(index, put, obstacle);
         let spared_bytes = index.unpinned_bytes_of(spared.iter().copied());
         move |tenant| {
-            let number = tenant.home.number;
+            let number = tenant.number();
             let is_other = number != put.tenant;
             let keeps_all = obstacle >= UnevictableReason::InUse && tenant.never_evicts()
                 || obstacle >= UnevictableReason::Surplus && is_other && tenant.reserve_bytes > 0

@@ -79,7 +79,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
 use crate::key::TenantNumber;
 use crate::os;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::tenant_entry::TenantEntry;
 use crate::store::base::index::{Index, NodeId};
 
@@ -151,8 +151,8 @@ impl Quotas {
     ) -> u64 {
         let is_other = |t: &TenantEntry| {
             t.live
-                && t.home.number != number
-                && (t.usage.keys > 0 || t.home.tenant.as_str() != DEFAULT_TENANT)
+                && t.number() != number
+                && (t.usage.keys > 0 || t.tenant_epoch.tenant.as_str() != DEFAULT_TENANT)
         };
         let others = counted.bytes(index, None) - counted.bytes(index, Some(number));
         let free = self.quota_bytes().saturating_sub(others);
@@ -195,7 +195,7 @@ impl Quotas {
                     "the tenant's pinned values would exceed its quota",
                 ));
             }
-            (Arc::clone(&tenant.home), node.bytes())
+            (Arc::clone(&tenant.tenant_epoch), node.bytes())
         };
         self.check_pin_limit_for_owner(
             &tenant_epoch,

@@ -92,7 +92,7 @@ impl Quotas {
             return Ok(None);
         }
         if tenant.quota_bytes.is_some_and(|quota| index.bytes_against_tenant_quota(number) + bytes > quota) {
-            let name = &tenant.home.tenant;
+            let name = &tenant.tenant_epoch.tenant;
             let sentence = format!(
                 "tenant {name} never evicts, and has no {bytes} bytes left for longer keys or attributes; raise its quota"
             );

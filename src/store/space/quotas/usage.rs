@@ -7,7 +7,7 @@ use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::key::TenantNumber;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::ROOT;
 use crate::store::base::index::tenant_entry::Usage;
 

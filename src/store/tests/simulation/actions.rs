@@ -14,7 +14,7 @@ use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
 use crate::store::base::disk::superseded::StoreBeingOpened;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::service::stand_in::absent::{Absence, AbsentNames};
 use crate::store::space::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS;
 use crate::store::tests::{owner, tenant};
@@ -87,11 +87,11 @@ impl World<'_> {
                 let listed = StoreBeingOpened::new(store.path(), None, false)
                     .list_key_as_superseded(&identity.tenant, &identity.key);
                 let id = node(&store, path)?;
-                let is_unevictable = store.stand_in_state.is_unevictable(id);
+                let is_unevictable = store.stand_in.is_unevictable(id);
                 let dropped = match listed {
                     // A takeover from the stand-in store keeps an unevictable value, so a later unlink must find it.
                     Ok(()) if is_unevictable => store
-                        .stand_in_state
+                        .stand_in
                         .take_over_from_stand_in_store(None, &Default::default())
                         .and_then(|()| {
                             assert!(
@@ -100,7 +100,7 @@ impl World<'_> {
                             );
                             store.namespace.unlink(parent(path)?, path.name())
                         }),
-                    Ok(()) => store.stand_in_state.take_over_from_stand_in_store(None, &Default::default()),
+                    Ok(()) => store.stand_in.take_over_from_stand_in_store(None, &Default::default()),
                     // The list of superseded keys cannot be written, so fall back to a plain unlink.
                     Err(_) => store.namespace.unlink(parent(path)?, path.name()),
                 };
@@ -121,7 +121,7 @@ impl World<'_> {
             }
             Op::Wait => {
                 TEST_CLOCK_ADVANCE_SECONDS.fetch_add(PERIOD_SECONDS, std::sync::atomic::Ordering::Relaxed);
-                while store.lifetimes.end_due_retentions(TimeSlice::endless()).is_zero() {}
+                while store.lifetimes.end_due_retentions(Turn::endless()).is_zero() {}
                 Ok(())
             }
             Op::SetTtl(path, has_ttl) => {
@@ -230,7 +230,7 @@ impl World<'_> {
                 let held: Vec<_> = held
                     .filter(|id| store.records.is_directory(*id) && store.tree.add_reference(*id).is_ok())
                     .collect();
-                store.removing.accept_removal(&removal);
+                store.remover.accept_removal(&removal);
                 self.pending.push(removal);
                 self.cancel_writers(*name);
                 let finished = if *at_once { self.finish_removals() } else { Ok(()) };
@@ -238,22 +238,22 @@ impl World<'_> {
                 finished
             }
             Op::FinishRemovals => self.finish_removals(),
-            Op::CollectTrash => store.removing.empty_trash().map(drop),
+            Op::CollectTrash => store.remover.empty_trash().map(drop),
             Op::Evict { to_percent } => {
-                store.evicting.evict_to_percent(*to_percent);
+                store.evictor.evict_to_percent(*to_percent);
                 Ok(())
             }
             Op::Background => {
                 store.watch.sample_writes();
                 store.disk.delete_idle_precreated_files(true);
-                store.evicting.scan_deadlines_and_delete_expired(TimeSlice::endless());
-                store.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
-                store.evicting.reclaim_excess_empty_directories(TimeSlice::endless());
+                store.evictor.scan_deadlines_and_delete_expired(Turn::endless());
+                store.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, Turn::endless());
+                store.evictor.reclaim_excess_empty_directories(Turn::endless());
                 if self.binding == Binding::Inodes {
                     // The inodes of the reclaimed directories would raise the limit under test.
                     self.adjust_room();
                 }
-                store.evicting.evict_to_watermarks();
+                store.evictor.evict_to_watermarks();
                 store.survivors.poll_open_files();
                 Ok(())
             }
@@ -314,7 +314,7 @@ impl World<'_> {
 
     fn fill(&self, staged: Staged, data: Data) -> Result<Staged> {
         if data.length > 0 {
-            self.store().capacity.grant_space_up_to_offset(
+            self.store().allocator.grant_space_up_to_offset(
                 staged.node(),
                 staged.file(),
                 data.length as u64,
@@ -340,11 +340,11 @@ impl World<'_> {
         let id = node(&store, path)?;
         let end = (offset + data.length) as u64;
         let (file, _) = store.begin_changing_edit(id)?.ok_or_else(gone)?;
-        let room = store.capacity.grant_space_up_to_offset(id, &file, end).and_then(|granted| {
+        let room = store.allocator.grant_space_up_to_offset(id, &file, end).and_then(|granted| {
             if granted {
                 Ok(())
             } else {
-                store.capacity.check_edit_growth_or_evict_value(id, &file, 0..end, false)
+                store.allocator.check_edit_growth_or_evict_value(id, &file, 0..end, false)
             }
         });
         let written =
@@ -366,10 +366,10 @@ impl World<'_> {
             let applied = if store.storage().covers(scope, *generation) {
                 Ok(())
             } else {
-                store.removing.remove(removal)
+                store.remover.remove(removal)
             };
-            let opened = applied.and_then(|()| store.removing.open_scope(scope, *generation));
-            opened.inspect_err(|e| store.removing.note_removal_failed(scope, *generation, e))?;
+            let opened = applied.and_then(|()| store.remover.open_scope(scope, *generation));
+            opened.inspect_err(|e| store.remover.note_removal_failed(scope, *generation, e))?;
             self.pending.remove(0);
         }
         Ok(())
@@ -393,7 +393,7 @@ fn miss_in_stand_in(store: &std::sync::Arc<crate::store::Store>, path: &Path) ->
     let dir = tempfile::tempdir().unwrap();
     let mut names = AbsentNames::read(dir.path().into()).unwrap();
     names.note(&identity.tenant, &identity.key, Absence::Missed).unwrap();
-    let dropped = store.stand_in_state.drop_absent_values(&names, &Default::default());
+    let dropped = store.stand_in.drop_absent_values(&names, &Default::default());
     if is_unevictable {
         assert!(node(store, path).is_ok(), "a miss in the stand-in has cost a value that cannot be evicted");
         let (parent, name) = store.tree.parent_and_name(id)?;

@@ -150,8 +150,8 @@ impl World<'_> {
             let attached = index
                 .linked_slots()
                 .filter(|&s| index.at(s).tenant == number && index.is_served_from_legacy_dir(index.id_of(s)));
-            let attached_bytes = attached.map(|s| index.at(s).bytes()).sum::<u64>()
-                + index.attached.outdated_file_bytes(number);
+            let attached_bytes =
+                attached.map(|s| index.at(s).bytes()).sum::<u64>() + index.attached.shadow_bytes(number);
             let entry = index.tenant(number);
             Some((
                 name,
@@ -194,7 +194,7 @@ impl World<'_> {
             .lock()
             .tenants()
             .iter()
-            .filter_map(|t| t.home.relocation.record_moves_left())
+            .filter_map(|t| t.tenant_epoch.relocation.record_moves_left())
             .sum();
         let needs = adds + written + (3 + moving as u64) * BLOCK_BYTES;
         let low = |size: u64| size * u64::from(LOW_WATERMARK_PERCENT) / 100;
@@ -301,11 +301,8 @@ impl World<'_> {
             read_tree(self.store(), top, Path::top(name), &mut seen.tree)?;
             // Every key should have a path. Add any that has none with a `?` prefix, so that the comparison fails and names
             // it.
-            for entry in self
-                .store()
-                .tree
-                .list(self.store().tree.directory_for_non_path_keys(&tenant(name))?, 0, usize::MAX)?
-                .iter()
+            for entry in
+                self.store().tree.list(self.store().tree.pathless_dir(&tenant(name))?, 0, usize::MAX)?.iter()
             {
                 seen.tree.insert(
                     Path::top(name).join(&format!("?{}", entry.name.escape_ascii())),
@@ -691,7 +688,7 @@ impl World<'_> {
             index
                 .tenants()
                 .iter()
-                .map(|t| index.traffic.traffic_of_tenant(t.home.number).read_bytes)
+                .map(|t| index.traffic.traffic_of_tenant(t.number()).read_bytes)
                 .sum::<u64>()
         };
         let read_before = read_bytes();

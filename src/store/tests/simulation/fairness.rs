@@ -9,7 +9,7 @@ use super::checks::require;
 use super::skips::is_excused;
 use crate::at_once::run_without_slow_work;
 use crate::store::Store;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::space::quotas::reservation::SpaceRequest;
 use crate::store::tests::tenant;
@@ -64,7 +64,7 @@ fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
     // Suspend fault injection, since the step's fault is meant for the waiting put's calls alone.
     let injector = crate::step::at_calls(None);
     let needs = SpaceRequest { bytes: GRANT_BLOCK_BYTES, key: false, is_content: false };
-    let is_admitted = run_without_slow_work(|| store.capacity.reserve(tenant_epoch, needs, None)).is_ok();
+    let is_admitted = run_without_slow_work(|| store.allocator.reserve(tenant_epoch, needs, None)).is_ok();
     crate::step::at_calls(injector);
     is_admitted
 }

@@ -70,7 +70,7 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
                     let is_refusal = matches!(e.kind(), Kind::TenantQuota | Kind::NoSpace | Kind::NotFound);
                     assert!(is_refusal, "{what}, {evict:?}: {e}");
                 }
-                store.evicting.evict_to_watermarks();
+                store.evictor.evict_to_watermarks();
             }
             let taken = {
                 let index = store.index.lock();

@@ -184,7 +184,8 @@ impl World<'_> {
         let retained = self.retained(None);
         let own_retained = self.retained(Some(path.tenant));
         let index = self.store().index.lock();
-        let Some(own) = index.tenants().iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant)
+        let Some(own) =
+            index.tenants().iter().find(|t| t.live && t.tenant_epoch.tenant.as_str() == path.tenant)
         else {
             return Ok(());
         };
@@ -212,7 +213,7 @@ impl World<'_> {
             others.filter_map(|(name, it)| it.bytes.checked_sub(seen.limits_of(name).reserve_bytes?));
         let remainders: u64 = surplus.map(|bytes| bytes.min(LONGEST_VALUE + 2 * GRANT_BLOCK_BYTES)).sum();
         let needs = needs + index.usage_promised_to_open_files().bytes;
-        let fits = needs + index.bytes_unevictable_for_tenant(own.home.number) + remainders <= room
+        let fits = needs + index.bytes_unevictable_for_tenant(own.number()) + remainders <= room
             && own.quota_bytes.is_none_or(|quota| needs + own.pinned_bytes <= quota + own_retained.bytes);
         let is_within_reserve = own.charged_bytes() <= own.guaranteed_bytes();
         drop(index);

@@ -93,9 +93,8 @@ impl World<'_> {
     pub(super) fn has_shadow(&self, path: &Path) -> bool {
         let store = self.store();
         let place = node(store, path).and_then(|id| store.records.tenant_epoch_and_record_path(id));
-        place.is_ok_and(|(tenant_epoch, place)| {
-            store.index.lock().has_outdated_legacy_files(tenant_epoch.number, &place.key)
-        })
+        place
+            .is_ok_and(|(tenant_epoch, place)| store.index.lock().has_shadow(tenant_epoch.number, &place.key))
     }
 
     /// Expects the older attached copies of `paths` again, since a start that deletes a damaged record serves those.

@@ -645,7 +645,7 @@ fn a_removal_moves_foreign_files_to_the_quarantine_of_a_full_xfs() {
         std::fs::write(disk.store().join(format!("data/t/a/notes.{n}")), "").unwrap();
     }
     disk.fill();
-    world.store().removing.remove(&crate::store::tests::removal::of_tenant("a", 1)).unwrap();
+    world.store().remover.remove(&crate::store::tests::removal::of_tenant("a", 1)).unwrap();
     assert_eq!(std::fs::read_dir(disk.store().join("data/.quarantine")).unwrap().count(), strangers);
 }
 

@@ -439,7 +439,7 @@ impl<'a> World<'a> {
             .lock()
             .tenants()
             .iter()
-            .any(|entry| entry.home.relocation.has_unfinished_directory_rename())
+            .any(|entry| entry.tenant_epoch.relocation.has_unfinished_directory_rename())
     }
 
     /// Returns a tenant in which a directory rename still has records to move, if there is one.

@@ -103,8 +103,8 @@ impl AttributeWriter {
     /// Durably sets or removes an attribute that [`AttributeWriter::read_tenant_dir_xattr`] reads.
     pub(crate) fn set_tenant_dir_xattr(&self, id: NodeId, name: &str, value: Option<&[u8]>) -> Result<()> {
         crate::at_once::require_blocking_allowed("a sync")?;
-        let home = self.records.tenant_epoch_of(id)?;
-        home.top.with(|top| {
+        let tenant_epoch = self.records.tenant_epoch_of(id)?;
+        tenant_epoch.top.with(|top| {
             match value {
                 Some(value) => os::xattr_set(top, name, value, XattrMode::Set)?,
                 None => drop(os::xattr_remove(top, name)?),
@@ -113,7 +113,7 @@ impl AttributeWriter {
                 self.base
                     .index
                     .lock()
-                    .change_tenant(home.number, |tenant| tenant.writes = writes_from_xattr(value));
+                    .change_tenant(tenant_epoch.number, |tenant| tenant.writes = writes_from_xattr(value));
             }
             os::sync_file(top)
         })
@@ -217,7 +217,7 @@ impl AttributeWriter {
             |file, mut record| {
                 if pinned && !record.pinned {
                     // A value that is protected until a deadline already counts as protected, but not yet as pinned.
-                    let is_retained = self.base.index.lock().pinned_until(id).is_some();
+                    let is_retained = self.base.index.lock().retained_until(id).is_some();
                     let counted =
                         if is_retained { CountedPins::Pins } else { CountedPins::PinsAndRetentions };
                     let bytes = os::stat(file)?.allocated_bytes();
@@ -276,7 +276,8 @@ impl AttributeWriter {
         if self.lifetimes.retention_seconds_left(id).is_none() || self.base.disk.health().is_failed() {
             return Ok(false);
         }
-        let Ok(tenant_epoch) = self.base.index.lock().tenant_of(id).map(|tenant| Arc::clone(&tenant.home))
+        let Ok(tenant_epoch) =
+            self.base.index.lock().tenant_of(id).map(|tenant| Arc::clone(&tenant.tenant_epoch))
         else {
             return Ok(false);
         };

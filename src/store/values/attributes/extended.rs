@@ -27,7 +27,7 @@ impl AttributeWriter {
     fn reserve_space_for_xattr(&self, id: NodeId, value: &[u8]) -> Result<Reservation<'_>> {
         let bytes = (value.len() as u64).next_multiple_of(4096);
         let needs = SpaceRequest { bytes, key: false, is_content: false };
-        self.capacity.reserve(&*self.records.tenant_epoch_of(id)?, needs, Some(id))
+        self.allocator.reserve(&*self.records.tenant_epoch_of(id)?, needs, Some(id))
     }
 
     /// Writes an extended attribute to a file, without updating the store's usage. Fails with

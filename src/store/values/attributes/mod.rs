@@ -19,7 +19,7 @@ use crate::store::values::mover::RecordMover;
 /// Changes the attributes of keys and directories.
 pub(crate) struct AttributeWriter {
     mover: Arc<RecordMover>,
-    capacity: Arc<SpaceAllocator>,
+    allocator: Arc<SpaceAllocator>,
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
@@ -34,12 +34,12 @@ impl AttributeWriter {
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
-        capacity: &Arc<SpaceAllocator>,
+        allocator: &Arc<SpaceAllocator>,
         mover: &Arc<RecordMover>,
     ) -> Self {
         AttributeWriter {
             mover: Arc::clone(mover),
-            capacity: Arc::clone(capacity),
+            allocator: Arc::clone(allocator),
             lifetimes: Arc::clone(lifetimes),
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),

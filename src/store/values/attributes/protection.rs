@@ -6,7 +6,7 @@ use super::AttributeWriter;
 use crate::error::Result;
 use crate::format::record::Record;
 use crate::key::RecordKind;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 use crate::store::base::index::retentions::RetentionEndUnixSeconds;
 use crate::store::base::index::tenant_entry::Usage;
@@ -19,19 +19,19 @@ impl AttributeWriter {
     /// If it fails, the value gets its own protection back. The caller has locked both keys.
     pub(in crate::store) fn with_protection_of_target<T>(
         &self,
-        home: &TenantEpoch,
+        tenant_epoch: &TenantEpoch,
         change: KeyChange<'_>,
         rename: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let protection = || {
             let index = self.base.index.lock();
-            (index.is_pinned_for_ever(change.id), index.pinned_until(change.id))
+            (index.is_pinned_for_ever(change.id), index.retained_until(change.id))
         };
         let own = protection();
-        let renamed = self.inherit_protection(home, change).and_then(|()| rename());
+        let renamed = self.inherit_protection(tenant_epoch, change).and_then(|()| rename());
         if renamed.is_err()
             && protection() != own
-            && let Err(e) = self.reset_protection(home, change, own.1)
+            && let Err(e) = self.reset_protection(tenant_epoch, change, own.1)
         {
             log::warn!("a file stays protected from eviction although its rename has failed: {e}");
         }
@@ -56,38 +56,41 @@ impl AttributeWriter {
     /// Unpins the source of a failed rename, and gives it the retention `until`.
     fn reset_protection(
         &self,
-        home: &TenantEpoch,
+        tenant_epoch: &TenantEpoch,
         change: KeyChange<'_>,
         until: Option<RetentionEndUnixSeconds>,
     ) -> Result<()> {
         let KeyChange { id, old, .. } = change;
-        let RecordLookup::Record(file, _, record) = self.records.open_record(home, old, false)? else {
+        let RecordLookup::Record(file, _, record) = self.records.open_record(tenant_epoch, old, false)?
+        else {
             return Ok(());
         };
         self.base.disk.update_record_xattr(&file, &Record { pinned: false, ..record })?;
         let mut index = self.base.index.lock();
         index.set_pinned(id, false)?;
-        index.set_pinned_until(id, until)?;
+        index.set_retained_until(id, until)?;
         drop(index);
         self.lifetimes.write_retention_end(&file, until)?;
         self.meter.recount(id, &file)?;
         self.lifetimes.update_deadline_after_change(id, &file)
     }
 
-    fn inherit_protection(&self, home: &TenantEpoch, change: KeyChange<'_>) -> Result<()> {
+    fn inherit_protection(&self, tenant_epoch: &TenantEpoch, change: KeyChange<'_>) -> Result<()> {
         let KeyChange { id, old, new, target } = change;
         let Some(target) = target.filter(|_| old.kind == RecordKind::File) else { return Ok(()) };
         let is_pinned = self.records.is_pinned(target);
-        let must_last = is_pinned || self.records.is_synced(home, new)?;
-        if !must_last && self.base.index.lock().pinned_until(target).is_none() {
+        let must_last = is_pinned || self.records.is_synced(tenant_epoch, new)?;
+        if !must_last && self.base.index.lock().retained_until(target).is_none() {
             return Ok(());
         }
-        let RecordLookup::Record(file, attr, mut record) = self.records.open_record(home, old, false)? else {
+        let RecordLookup::Record(file, attr, mut record) =
+            self.records.open_record(tenant_epoch, old, false)?
+        else {
             return Err(key_not_found_error(&old.key));
         };
         let more_bytes = attr.allocated_bytes().saturating_sub(self.base.index.lock().counted_bytes(target));
         if is_pinned && !record.pinned {
-            self.quotas.check_pin_limit(home, &file, more_bytes, CountedPins::Pins)?;
+            self.quotas.check_pin_limit(tenant_epoch, &file, more_bytes, CountedPins::Pins)?;
         }
         let mut inherit = || {
             if must_last {
@@ -98,7 +101,7 @@ impl AttributeWriter {
             if record.pinned {
                 self.base.index.lock().set_pinned(id, true)?;
             } else {
-                self.inherit_retention(home, [id, target], &file, more_bytes)?;
+                self.inherit_retention(tenant_epoch, [id, target], &file, more_bytes)?;
             }
             self.meter.recount(id, &file)?;
             self.lifetimes.update_deadline_after_change(id, &file)
@@ -109,23 +112,23 @@ impl AttributeWriter {
     /// As in a put, a retention that would exceed the tenant's limit is left out.
     fn inherit_retention(
         &self,
-        home: &TenantEpoch,
+        tenant_epoch: &TenantEpoch,
         [id, target]: [NodeId; 2],
         file: &File,
         more_bytes: u64,
     ) -> Result<()> {
         let mut index = self.base.index.lock();
-        let own = index.pinned_until(id);
-        let until = index.pinned_until(target);
+        let own = index.retained_until(id);
+        let until = index.retained_until(target);
         let more = Usage { bytes: if own.is_some() { 0 } else { more_bytes }, keys: 0 };
         if until <= own
-            || self.lifetimes.require_within_timed_pin_limit(&mut index, home.number, more).is_err()
+            || self.lifetimes.require_within_retention_limit(&mut index, tenant_epoch.number, more).is_err()
         {
             return Ok(());
         }
         drop(index);
         if self.lifetimes.try_inherit_retention(file, until)? {
-            self.base.index.lock().set_pinned_until(id, until)?;
+            self.base.index.lock().set_retained_until(id, until)?;
         }
         Ok(())
     }

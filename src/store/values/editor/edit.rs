@@ -31,14 +31,8 @@ impl ValueEditor {
         reads: bool,
     ) -> Result<Option<(Arc<File>, Attr)>> {
         // Only in a tenant that never evicts does the daemon see, and so can refuse, each write.
-        let evicting = self
-            .base
-            .index
-            .lock()
-            .tenant_of(id)
-            .ok()
-            .filter(|it| !it.never_evicts())
-            .map(|it| it.home.number);
+        let evicting =
+            self.base.index.lock().tenant_of(id).ok().filter(|it| !it.never_evicts()).map(|it| it.number());
         if let Some(tenant) = evicting {
             self.meter.refuse_if_open_files_exceed_quota(tenant)?;
         }
@@ -185,7 +179,7 @@ impl ValueEditor {
             self.base.index.lock().set_unlinked_bytes(id, bytes);
             return Ok(());
         }
-        if self.capacity.evict_if_grown_past_quota(id, os::stat(file)?.allocated_bytes()) {
+        if self.allocator.evict_if_grown_past_quota(id, os::stat(file)?.allocated_bytes()) {
             return Ok(());
         }
         if (self.records.is_pinned(id) || self.lifetimes.retention_seconds_left(id).is_some())
@@ -238,7 +232,7 @@ impl ValueEditor {
                 self.base.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))?;
             }
             let written = self.base.disk.write_complete_value_xattr(file, &record);
-            match written.and_then(|()| self.capacity.reserve_blocks_beyond_space_grant(id, file, &attr)) {
+            match written.and_then(|()| self.allocator.reserve_blocks_beyond_space_grant(id, file, &attr)) {
                 // The disk or the tenant is full, but the edit has already taken effect. Store the metadata without
                 // the checksum, which may need a new block and is optional.
                 Err(e) if e.is_full_disk() || e.kind() == Kind::TenantQuota => {
@@ -267,7 +261,7 @@ impl ValueEditor {
     /// Sets the length of a value that is being edited. What this cuts off does not return with a failed drive.
     pub(crate) fn truncate_in_place(&self, id: NodeId, file: &File, size_bytes: u64) -> Result<()> {
         let truncate = || {
-            self.capacity
+            self.allocator
                 .truncate_and_adjust_space_grant(id, file, size_bytes, || os::truncate(file, size_bytes))
         };
         if self.base.horizon.may_lose_changes_with_drive() && size_bytes < os::stat(file)?.size_bytes {
@@ -280,8 +274,8 @@ impl ValueEditor {
     /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
     pub(crate) fn enforce_limits_at_edit_close(&self, id: NodeId, file: &File) -> Result<()> {
         self.base.writes.note_editor_flushed(id);
-        self.capacity.require_edited_value_within_quota(id)?;
-        self.capacity.require_edited_size_within_quota(id, os::stat(file)?.allocated_bytes())?;
+        self.allocator.require_edited_value_within_quota(id)?;
+        self.allocator.require_edited_size_within_quota(id, os::stat(file)?.allocated_bytes())?;
         self.attributes.unpin_and_fail_if_over_pin_limit(id, file)
     }
 }

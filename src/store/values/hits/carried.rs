@@ -35,16 +35,21 @@ impl HitCounter {
         let index = self.base.index.lock();
         let live = index.tenants().iter().filter(|tenant| tenant.live);
         let live: Vec<_> =
-            live.map(|it| (it.home.clone(), index.traffic.traffic_of_tenant(it.home.number))).collect();
+            live.map(|it| (it.tenant_epoch.clone(), index.traffic.traffic_of_tenant(it.number()))).collect();
         drop(index);
-        let names = live.iter().map(|(home, _)| (home.number, home.tenant.to_string())).collect();
+        let names = live
+            .iter()
+            .map(|(tenant_epoch, _)| (tenant_epoch.number, tenant_epoch.tenant.to_string()))
+            .collect();
         let counters = &self.base.counters;
         CarriedCounts {
             since_ms: counters.since_ms.load(Ordering::Relaxed),
             store: read(&counters),
             tenants: live
                 .iter()
-                .map(|(home, traffic)| (home.tenant.to_string(), (read(&home.counters), *traffic)))
+                .map(|(tenant_epoch, traffic)| {
+                    (tenant_epoch.tenant.to_string(), (read(&tenant_epoch.counters), *traffic))
+                })
                 .collect(),
             sizing: Some(self.base.sizing.0.lock().save(names, self.quotas.quota_bytes())),
         }
@@ -55,16 +60,26 @@ impl HitCounter {
         let counters = &self.base.counters;
         counters.since_ms.store(saved.since_ms, Ordering::Relaxed);
         write(&counters, &saved.store);
-        let homes: Vec<_> =
-            self.base.index.lock().tenants().iter().filter(|it| it.live).map(|it| it.home.clone()).collect();
-        for home in &homes {
-            if let Some((counts, traffic)) = saved.tenants.get(home.tenant.as_str()) {
-                write(&home.counters, counts);
-                self.base.index.lock().traffic.restore(home.number, *traffic);
+        let homes: Vec<_> = self
+            .base
+            .index
+            .lock()
+            .tenants()
+            .iter()
+            .filter(|it| it.live)
+            .map(|it| it.tenant_epoch.clone())
+            .collect();
+        for tenant_epoch in &homes {
+            if let Some((counts, traffic)) = saved.tenants.get(tenant_epoch.tenant.as_str()) {
+                write(&tenant_epoch.counters, counts);
+                self.base.index.lock().traffic.restore(tenant_epoch.number, *traffic);
             }
         }
         if let Some(sizing) = &saved.sizing {
-            let numbers = homes.iter().map(|home| (home.tenant.as_str(), home.number)).collect();
+            let numbers = homes
+                .iter()
+                .map(|tenant_epoch| (tenant_epoch.tenant.as_str(), tenant_epoch.number))
+                .collect();
             self.base.sizing.0.lock().restore(sizing, &numbers, self.quotas.quota_bytes());
         }
     }

@@ -57,7 +57,7 @@ impl HitCounter {
         if let Ok(tenant) = index.tenant_of(id)
             && let Ok(key) = index.key_of(id.slot())
         {
-            let digest = Digest::of(&tenant.home.tenant, key.as_bytes(), RecordKind::File);
+            let digest = Digest::of(&tenant.tenant_epoch.tenant, key.as_bytes(), RecordKind::File);
             self.count_hit_locked(index, id, digest, size_bytes);
         }
     }
@@ -72,8 +72,8 @@ impl HitCounter {
         size_bytes: u64,
     ) {
         if let Ok(tenant) = index.tenant_of(id) {
-            self.increment(&tenant.home.counters, |c| &c.hits);
-            let number = tenant.home.number;
+            self.increment(&tenant.tenant_epoch.counters, |c| &c.hits);
+            let number = tenant.number();
             index.traffic.count_read(number, id.slot(), size_bytes);
             self.sample_hit(index, id, digest);
         }
@@ -116,7 +116,7 @@ impl HitCounter {
             let index = self.base.index.lock();
             let is_counted = index.was_missed(dir, name);
             let Some(tenant) = index.tenant_of(dir).ok().filter(|_| !is_counted) else { return true };
-            let tenant_epoch = Arc::clone(&tenant.home);
+            let tenant_epoch = Arc::clone(&tenant.tenant_epoch);
             self.sample_miss(index, &tenant_epoch.tenant, dir, name);
             Arc::clone(&tenant_epoch.counters)
         };
@@ -132,7 +132,9 @@ impl HitCounter {
     /// Counts a miss of a batched look-up, unless a batched look-up has recently missed the same name.
     pub(crate) fn count_batched_miss(&self, dir: NodeId, name: &[u8]) {
         let mut index = self.base.index.lock();
-        let Ok(tenant_epoch) = index.tenant_of(dir).map(|tenant| Arc::clone(&tenant.home)) else { return };
+        let Ok(tenant_epoch) = index.tenant_of(dir).map(|tenant| Arc::clone(&tenant.tenant_epoch)) else {
+            return;
+        };
         if index.note_miss(dir, name) {
             self.increment(&tenant_epoch.counters, |c| &c.misses);
             self.sample_miss(index, &tenant_epoch.tenant, dir, name);

@@ -88,14 +88,14 @@ impl HitCounter {
             report.whole.hit_ratio = None;
             report.whole.estimates.clear();
         }
-        for tenant in index.tenants().iter().filter(|t| t.live && audience.includes(&t.home.tenant)) {
+        for tenant in index.tenants().iter().filter(|t| t.live && audience.includes(&t.tenant_epoch.tenant)) {
             let quota = tenant.quota_bytes.map_or(store_quota, |own| own.min(store_quota));
-            let estimates = estimator.estimates(Some(tenant.home.number), quota);
+            let estimates = estimator.estimates(Some(tenant.number()), quota);
             if audience.own_tenant().is_some() {
                 report.whole = estimates.clone();
             }
             if estimates.hit_ratio.is_some() {
-                report.tenants.insert(tenant.home.tenant.to_string(), estimates);
+                report.tenants.insert(tenant.tenant_epoch.tenant.to_string(), estimates);
             }
         }
         report

@@ -9,7 +9,7 @@ use super::RecordMover;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::RecordKind;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 use crate::store::values::tree::entry_name::EntryName;
 

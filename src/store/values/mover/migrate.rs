@@ -22,7 +22,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
 use crate::os::{self, SetTime, XattrMode};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 use crate::store::mooncake::attached::AttachedMooncakeDir;
 use crate::store::mooncake::entry::LegacyFile;
@@ -79,7 +79,7 @@ impl RecordMover {
         };
         let name = format!("{}.{}", place.digest, self.base.disk.next_file_name_serial());
         step!("migrate.stage");
-        let staged = self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
+        let staged = self.allocator.run_with_evict_and_retry(tenant_epoch.number, || {
             self.base.disk.staging().create_file(&name, 0o600)
         })?;
         let migration = MooncakeValueCopyAttempt {
@@ -115,7 +115,7 @@ impl RecordMover {
             }
             copy_span(source, found.value, staged, passing.as_deref())
         };
-        if !self.capacity.run_with_evict_and_retry(tenant_epoch.number, copy)? {
+        if !self.allocator.run_with_evict_and_retry(tenant_epoch.number, copy)? {
             return Err(Error::new(
                 Kind::Corrupt,
                 "the legacy record was truncated while it was being copied",
@@ -126,16 +126,16 @@ impl RecordMover {
             checksum: passing.and_then(|p| p.sum(found.value.bytes)),
             ..tenant_epoch.new_record_metadata(RecordKind::File, place.key.clone())
         };
-        self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
+        self.allocator.run_with_evict_and_retry(tenant_epoch.number, || {
             self.base.disk.write_record_xattr(staged, &record)
         })?;
         copy_attributes(source, found, staged)?;
-        let shard = self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
+        let shard = self.allocator.run_with_evict_and_retry(tenant_epoch.number, || {
             self.records.ensure_shard(tenant_epoch, place.digest)
         })?;
         step!("migrate.reserve");
         let needs = SpaceRequest { bytes: os::stat(staged)?.allocated_bytes(), key: false, is_content: true };
-        let _reservation = self.capacity.reserve(tenant_epoch, needs, Some(id))?;
+        let _reservation = self.allocator.reserve(tenant_epoch, needs, Some(id))?;
         if self.base.horizon.must_sync_before_publishing(staged)? {
             os::sync_file(staged)?;
         }
@@ -155,7 +155,7 @@ impl RecordMover {
         self.records.rename_into_shard(source, tenant_epoch, place, &shard, false)?;
         {
             let mut index = self.base.index.lock();
-            index.mark_legacy_files_outdated(id)?;
+            index.make_shadow(id)?;
             index.set_record_blocks(id, blocks)?;
         }
         attached.migrated.fetch_add(1, Ordering::Relaxed);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use crate::store::base::Base;
 use crate::store::records::Records;
-use crate::store::removal::Removing;
+use crate::store::removal::Remover;
 use crate::store::space::allocator::SpaceAllocator;
 use crate::store::space::quotas::Quotas;
 use crate::store::values::reader::ValueReader;
@@ -21,8 +21,8 @@ use crate::store::values::reader::ValueReader;
 /// Moves the records of renamed directories, and creates a record for a key that must have one before it is changed.
 pub(crate) struct RecordMover {
     reader: Arc<ValueReader>,
-    removing: Arc<Removing>,
-    capacity: Arc<SpaceAllocator>,
+    remover: Arc<Remover>,
+    allocator: Arc<SpaceAllocator>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     base: Arc<Base>,
@@ -33,14 +33,14 @@ impl RecordMover {
         base: &Arc<Base>,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
-        capacity: &Arc<SpaceAllocator>,
-        removing: &Arc<Removing>,
+        allocator: &Arc<SpaceAllocator>,
+        remover: &Arc<Remover>,
         reader: &Arc<ValueReader>,
     ) -> Self {
         RecordMover {
             reader: Arc::clone(reader),
-            removing: Arc::clone(removing),
-            capacity: Arc::clone(capacity),
+            remover: Arc::clone(remover),
+            allocator: Arc::clone(allocator),
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),
             base: Arc::clone(base),

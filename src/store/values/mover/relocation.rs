@@ -14,10 +14,10 @@ use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR
 use crate::key::RecordKind;
 use crate::os;
 use crate::store::base::disk::directory_rename::has_epoch_dir;
-use crate::store::base::epoch::home::TenantEpoch;
 use crate::store::base::epoch::relocation::DirectoryRenamePlan;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NOWHERE;
-use crate::store::base::threads::turn::TimeSlice;
+use crate::store::base::threads::turn::Turn;
 use crate::store::record_file::RecordPath;
 use crate::store::removal::ownership::EpochDir;
 
@@ -28,14 +28,14 @@ impl RecordMover {
         tenant_epoch: &TenantEpoch,
         most: usize,
     ) -> Result<()> {
-        self.move_renamed_records_in_time_slice(tenant_epoch, most, TimeSlice::endless())
+        self.move_renamed_records_in_turn(tenant_epoch, most, Turn::endless())
     }
 
-    fn move_renamed_records_in_time_slice(
+    fn move_renamed_records_in_turn(
         &self,
         tenant_epoch: &TenantEpoch,
         mut most: usize,
-        turn: TimeSlice,
+        turn: Turn,
     ) -> Result<()> {
         require_blocking_allowed("moving the records of a renamed directory")?;
         loop {
@@ -55,7 +55,7 @@ impl RecordMover {
         &self,
         tenant_epoch: &TenantEpoch,
         most: usize,
-        turn: TimeSlice,
+        turn: Turn,
     ) -> Result<usize> {
         let mut behind = None;
         let mut failed = None;
@@ -66,7 +66,7 @@ impl RecordMover {
             };
             let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
             let place = RecordPath::new(tenant_epoch, key, kind);
-            let followed = self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
+            let followed = self.allocator.run_with_evict_and_retry(tenant_epoch.number, || {
                 let _key = self.records.key_locks().lock(tenant_epoch, &place);
                 self.records.move_record_of_renamed_directory(tenant_epoch, &place)
             });
@@ -82,9 +82,9 @@ impl RecordMover {
         &self,
         tenant_epoch: &TenantEpoch,
         most: usize,
-        turn: TimeSlice,
+        turn: Turn,
     ) {
-        match self.move_renamed_records_in_time_slice(tenant_epoch, most, turn) {
+        match self.move_renamed_records_in_turn(tenant_epoch, most, turn) {
             Ok(()) if tenant_epoch.relocation.has_unfinished_directory_rename() => {
                 self.quotas.wake_background_eviction()
             }
@@ -97,12 +97,14 @@ impl RecordMover {
     }
 
     /// Moves up to `most` records to their new keys for each tenant that has a pending directory rename.
-    pub(in crate::store) fn advance_all_directory_renames(&self, most: usize, turn: TimeSlice) {
+    pub(in crate::store) fn advance_all_directory_renames(&self, most: usize, turn: Turn) {
         let tenant_epochs: Vec<_> = {
             let index = self.base.index.lock();
-            let moving =
-                index.tenants().iter().filter(|t| t.home.relocation.has_unfinished_directory_rename());
-            moving.map(|t| Arc::clone(&t.home)).collect()
+            let moving = index
+                .tenants()
+                .iter()
+                .filter(|t| t.tenant_epoch.relocation.has_unfinished_directory_rename());
+            moving.map(|t| Arc::clone(&t.tenant_epoch)).collect()
         };
         tenant_epochs.iter().for_each(|tenant_epoch| self.advance_directory_rename(tenant_epoch, most, turn));
     }
@@ -121,7 +123,7 @@ impl RecordMover {
                 StoredDirectoryRename::read(
                     &at,
                     tenant_epoch.epoch,
-                    &self.removing.walk_settings_for_startup(),
+                    &self.remover.walk_settings_for_startup(),
                 )
             })?;
             let rename = match noted {

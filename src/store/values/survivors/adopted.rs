@@ -5,7 +5,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::InheritedOpenFileTracker;
+use super::Survivors;
 use super::descriptors::{Descriptors, FuseConnectionAndInode};
 use crate::error::Result;
 use crate::key::TenantNumber;
@@ -42,7 +42,7 @@ impl FuseInodesHoldingFileOpen {
 
 /// A file that a program opened under an earlier daemon and still has open.
 #[derive(Debug)]
-pub(in crate::store) struct InheritedOpenFile {
+pub(in crate::store) struct Survivor {
     pub(super) file: Arc<File>,
     pub(super) holders: FuseInodesHoldingFileOpen,
     is_written: bool,
@@ -61,8 +61,8 @@ pub(super) enum InheritedFileAccessMode {
     ReadWrite,
 }
 
-impl InheritedOpenFileTracker {
-    pub(in crate::store) fn all(&self) -> Vec<(NodeId, Arc<InheritedOpenFile>)> {
+impl Survivors {
+    pub(in crate::store) fn all(&self) -> Vec<(NodeId, Arc<Survivor>)> {
         self.by_node.lock().iter().map(|(id, survivor)| (*id, Arc::clone(survivor))).collect()
     }
 
@@ -87,7 +87,7 @@ impl InheritedOpenFileTracker {
     /// The files that are still open from an earlier daemon: those of one tenant, or for `None` of all.
     pub(crate) fn files_of(&self, tenant: Option<&Tenant>) -> Vec<(NodeId, Arc<File>)> {
         let is_of = |id, tenant: &Tenant| {
-            self.base.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant)
+            self.base.index.lock().tenant_of(id).is_ok_and(|entry| entry.tenant_epoch.tenant == *tenant)
         };
         let wanted = self.all().into_iter().filter(|(id, _)| tenant.is_none_or(|tenant| is_of(*id, tenant)));
         wanted.map(|(id, survivor)| (id, Arc::clone(&survivor.file))).collect()
@@ -101,8 +101,12 @@ impl InheritedOpenFileTracker {
     ) -> Vec<(Arc<File>, Vec<FuseConnectionAndInode>)> {
         let mut files = Vec::new();
         for (id, survivor) in self.all() {
-            let is_of =
-                self.base.index.lock().tenant_of(id).is_ok_and(|it| tenants.contains(&it.home.tenant));
+            let is_of = self
+                .base
+                .index
+                .lock()
+                .tenant_of(id)
+                .is_ok_and(|it| tenants.contains(&it.tenant_epoch.tenant));
             if !is_of || !survivor.is_written || self.is_unreadable(id) {
                 continue;
             }
@@ -181,7 +185,7 @@ impl InheritedOpenFileTracker {
             index.retain(id)?;
             index.count_open(id);
         }
-        let survivor = InheritedOpenFile {
+        let survivor = Survivor {
             file,
             holders,
             is_written: access != InheritedFileAccessMode::Read,
@@ -213,7 +217,7 @@ impl InheritedOpenFileTracker {
         self.records.poll_deleted_open_records();
     }
 
-    fn release_inherited_file(&self, id: NodeId, survivor: &InheritedOpenFile) {
+    fn release_inherited_file(&self, id: NodeId, survivor: &Survivor) {
         if self.by_node.lock().remove(&id).is_none() {
             return;
         }
@@ -256,7 +260,7 @@ impl InheritedOpenFileTracker {
         false
     }
 
-    fn make_written_file_immutable(&self, survivor: &InheritedOpenFile) {
+    fn make_written_file_immutable(&self, survivor: &Survivor) {
         if !survivor.is_written || survivor.is_frozen.swap(true, Ordering::SeqCst) {
             return;
         }
@@ -270,7 +274,7 @@ impl InheritedOpenFileTracker {
     }
 }
 
-impl InheritedOpenFile {
+impl Survivor {
     fn note_revocation_outcome(&self, done: Result<()>) {
         match done {
             Ok(()) => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::InheritedOpenFileTracker;
+use super::Survivors;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::os::{self, RangeLock};
@@ -84,7 +84,7 @@ pub(super) fn has_open_for_reading_lock(file: &File) -> bool {
     os::lock_range(file, RangeLock::Shared, 0, 1).is_ok_and(|was_free| !was_free)
 }
 
-impl InheritedOpenFileTracker {
+impl Survivors {
     /// Records that the value being written for a node is open for reading too, also on its staged `file`.
     pub(crate) fn mark_staged_open_for_reading(&self, id: NodeId, state: &StagedState, file: &File) {
         if !state.mark_open_for_reading() || state.is_published() {
@@ -96,7 +96,7 @@ impl InheritedOpenFileTracker {
             .lock()
             .tenant_of(id)
             .ok()
-            .map(|entry| ReadableStagedFileXattr::hash_tenant_name(&entry.home.tenant));
+            .map(|entry| ReadableStagedFileXattr::hash_tenant_name(&entry.tenant_epoch.tenant));
         let label = ReadableStagedFileXattr {
             tenant,
             holder: self.open_files_of_fuse_mount().and_then(|mount| mount.holder(id)),

@@ -7,7 +7,7 @@ use std::fs::File;
 
 use rustix::process::Resource;
 
-use super::InheritedOpenFileTracker;
+use super::Survivors;
 use super::adopted::{FuseInodesHoldingFileOpen, InheritedFileAccessMode};
 use super::descriptors::{ReadableStagedFileXattr, has_open_for_reading_lock};
 use crate::error::{Error, Kind, Result};
@@ -48,7 +48,7 @@ impl PossiblyOpenFiles {
     }
 }
 
-impl InheritedOpenFileTracker {
+impl Survivors {
     /// Opens the files in the last daemon's list that are still open or being edited. `stop` is the last clean stop's ID.
     pub(in crate::store) fn reopen_files_from_saved_list(&self, stop: Option<u128>) -> PossiblyOpenFiles {
         let list = self.read_open_file_list();
@@ -138,14 +138,14 @@ impl InheritedOpenFileTracker {
     }
 
     fn evict_if_grown_past_quota(&self, id: NodeId, has_grown: bool) -> Result<()> {
-        if has_grown && self.base.settings.evicts && self.capacity.is_value_too_large_to_keep(id) {
+        if has_grown && self.base.settings.evicts && self.allocator.is_value_too_large_to_keep(id) {
             let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
             log::warn!(
                 "{} of tenant {} has outgrown the quota in place and is evicted",
                 place.key,
                 tenant_epoch.tenant
             );
-            self.evicting.evict(id, Reason::Overgrown)?;
+            self.evictor.evict(id, Reason::Overgrown)?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::InheritedOpenFileTracker;
+use super::Survivors;
 use super::adopted::FuseInodesHoldingFileOpen;
 use super::descriptors::OpenFile;
 use crate::error::Result;
@@ -85,7 +85,7 @@ impl OpenFilePollState {
     }
 }
 
-impl InheritedOpenFileTracker {
+impl Survivors {
     /// Reads the list of open files that the last daemon left. An unusable one counts as empty.
     pub(super) fn read_open_file_list(&self) -> OpenFileList {
         let file = self.base.root.dir.open_file(layout::OPEN_FILES_HINT_FILE, false).ok().flatten();

@@ -6,7 +6,7 @@
 //! whether the file is still open. And it can stop the descriptors only by revoking them, or else by making the file
 //! immutable, which only ext4 applies to descriptors that are open already.
 //!
-//! `InheritedOpenFileTracker` owns the list of these files. It revokes descriptors through a callback to the mount's
+//! `Survivors` owns the list of these files. It revokes descriptors through a callback to the mount's
 //! `DescriptorRevoker`.
 //!
 //! # Files that stay open (docs/reference/operations.md)
@@ -66,8 +66,8 @@ use crate::store::values::editor::ValueEditor;
 use crate::sync::Mutex;
 
 /// Finds, counts and lists the open files that outlive a daemon. Once one is closed, it cleans up as the mount would.
-pub(crate) struct InheritedOpenFileTracker {
-    by_node: Mutex<HashMap<NodeId, Arc<adopted::InheritedOpenFile>>>,
+pub(crate) struct Survivors {
+    by_node: Mutex<HashMap<NodeId, Arc<adopted::Survivor>>>,
     mount: Mutex<Option<Arc<dyn descriptors::Descriptors>>>,
     listing: list::OpenFilePollState,
     puts: puts::PutSaver,
@@ -75,26 +75,26 @@ pub(crate) struct InheritedOpenFileTracker {
     device: u64,
     editor: Arc<ValueEditor>,
     attributes: Arc<AttributeWriter>,
-    capacity: Arc<SpaceAllocator>,
-    evicting: Arc<Evictor>,
+    allocator: Arc<SpaceAllocator>,
+    evictor: Arc<Evictor>,
     meter: Arc<SpaceMeter>,
     records: Arc<Records>,
     base: Arc<Base>,
 }
 
-tables!(InheritedOpenFileTracker { by_node, listing } except { editor, attributes, capacity, evicting, meter, records, base });
+tables!(Survivors { by_node, listing } except { editor, attributes, allocator, evictor, meter, records, base });
 
-impl InheritedOpenFileTracker {
+impl Survivors {
     pub(in crate::store) fn new(
         base: &Arc<Base>,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
-        evicting: &Arc<Evictor>,
-        capacity: &Arc<SpaceAllocator>,
+        evictor: &Arc<Evictor>,
+        allocator: &Arc<SpaceAllocator>,
         attributes: &Arc<AttributeWriter>,
         editor: &Arc<ValueEditor>,
     ) -> Result<Self> {
-        Ok(InheritedOpenFileTracker {
+        Ok(Survivors {
             by_node: Mutex::default(),
             mount: Mutex::default(),
             listing: list::OpenFilePollState::new(),
@@ -102,8 +102,8 @@ impl InheritedOpenFileTracker {
             device: base.disk.data_dir().attr()?.dev,
             editor: Arc::clone(editor),
             attributes: Arc::clone(attributes),
-            capacity: Arc::clone(capacity),
-            evicting: Arc::clone(evicting),
+            allocator: Arc::clone(allocator),
+            evictor: Arc::clone(evictor),
             meter: Arc::clone(meter),
             records: Arc::clone(records),
             base: Arc::clone(base),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::InheritedOpenFileTracker;
+use super::Survivors;
 use crate::format::layout::PUTS_FILE;
 use crate::store::base::root::root_file::{read_root_file, write_root_file};
 use crate::store::base::threads::chore::OccasionalBackgroundTask;
@@ -29,7 +29,7 @@ impl PutSaver {
     }
 }
 
-impl InheritedOpenFileTracker {
+impl Survivors {
     /// The text that the last daemon saved. An unreadable one counts as empty.
     pub(crate) fn read_saved_puts(&self) -> String {
         let bytes = read_root_file(&self.base.root.dir, PUTS_FILE, "the list of puts").ok().flatten();

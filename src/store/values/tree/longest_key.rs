@@ -16,7 +16,7 @@ impl KeyTree {
             Ok(tenant) if dir != ROOT && index.dir(dir).is_ok() => self
                 .base
                 .disk
-                .max_key_bytes(&tenant.home.tenant)
+                .max_key_bytes(&tenant.tenant_epoch.tenant)
                 .saturating_sub(index.key_bytes(dir.slot(), b"")),
             _ => self.base.disk.max_key_bytes(&Tenant::default_tenant()),
         }

@@ -195,7 +195,7 @@ impl KeyTree {
     pub(crate) fn tenant_key_and_record_location(&self, id: NodeId) -> Result<NodeKeyAndRecordLocation> {
         let index = self.base.index.lock();
         let kind = index.get(id)?.kind;
-        let tenant_epoch = &index.tenant_of(id)?.home;
+        let tenant_epoch = &index.tenant_of(id)?.tenant_epoch;
         let key = index.key_of(id.slot())?;
         let digest = RecordPath::new(tenant_epoch, key.clone(), kind)
             .current_location_during_rename(tenant_epoch)
@@ -217,7 +217,7 @@ impl KeyTree {
         let index = self.base.index.lock();
         let key_of = |id: NodeId| {
             index.dir(id).ok()?;
-            Some((index.tenant_of(id).ok()?.home.tenant.clone(), index.key_of(id.slot()).ok()?))
+            Some((index.tenant_of(id).ok()?.tenant_epoch.tenant.clone(), index.key_of(id.slot()).ok()?))
         };
         ids.map(key_of).collect()
     }
@@ -289,16 +289,16 @@ impl KeyTree {
     }
 
     /// The directory node that holds a tenant's pathless keys, which no path can name.
-    pub(crate) fn directory_for_non_path_keys(&self, tenant: &Tenant) -> Result<NodeId> {
+    pub(crate) fn pathless_dir(&self, tenant: &Tenant) -> Result<NodeId> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(self.base.index.lock().tenant(tenant_epoch.number).unspelled)
+        Ok(self.base.index.lock().tenant(tenant_epoch.number).pathless)
     }
 
     /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the directory that
     /// holds the keys which no path can name, where it is the tenant's directory.
     pub(crate) fn access_controlling_directory(&self, dir: NodeId) -> NodeId {
         let index = self.base.index.lock();
-        let tenant = index.tenant_of(dir).ok().filter(|t| t.unspelled == dir);
+        let tenant = index.tenant_of(dir).ok().filter(|t| t.pathless == dir);
         tenant.map_or(dir, |t| t.node)
     }
 
@@ -337,8 +337,8 @@ impl KeyTree {
     #[cfg(test)]
     pub(crate) fn corrupt_key_count_for_test(&self, tenant: crate::key::Tenant) {
         let mut index = self.base.index.lock();
-        let entry = index.tenants().iter().find(|t| t.home.tenant == tenant);
-        let number = entry.expect("the tenant is there").home.number;
+        let entry = index.tenants().iter().find(|t| t.tenant_epoch.tenant == tenant);
+        let number = entry.expect("the tenant is there").number();
         index.change_tenant(number, |entry| entry.usage.keys += 1);
         index.changed = false;
     }

@@ -6,7 +6,7 @@ use super::KeyTree;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Epoch, Tenant};
 use crate::os::access::{Credentials, Guard, SEARCH};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::{DirAttr, Index, NodeId};
 use crate::store::records::tenant_limits::TenantLimits;
 
@@ -36,7 +36,7 @@ impl KeyTree {
             .tenants()
             .iter()
             .filter(|t| t.live && may_enter(&index, t.node, who))
-            .map(|t| t.home.tenant.clone())
+            .map(|t| t.tenant_epoch.tenant.clone())
             .collect()
     }
 
@@ -74,7 +74,7 @@ impl KeyTree {
         let index = self.base.index.lock();
         index
             .tenant_with_directory_at(slot)
-            .map(|t| t.home.tenant.clone())
+            .map(|t| t.tenant_epoch.tenant.clone())
             .ok_or_else(|| Error::new(Kind::NotFound, "no such tenant any more"))
     }
 

@@ -10,13 +10,13 @@ use crate::store::space::allocator::SpaceAllocator;
 use crate::store::space::meter::SpaceMeter;
 use crate::store::space::quotas::Quotas;
 use crate::store::values::attributes::AttributeWriter;
-use crate::store::values::survivors::InheritedOpenFileTracker;
+use crate::store::values::survivors::Survivors;
 
 /// Watches the size of the files that are being written.
 pub(crate) struct WriteWatch {
-    survivors: Arc<InheritedOpenFileTracker>,
+    survivors: Arc<Survivors>,
     attributes: Arc<AttributeWriter>,
-    capacity: Arc<SpaceAllocator>,
+    allocator: Arc<SpaceAllocator>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     base: Arc<Base>,
@@ -27,14 +27,14 @@ impl WriteWatch {
         base: &Arc<Base>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        capacity: &Arc<SpaceAllocator>,
+        allocator: &Arc<SpaceAllocator>,
         attributes: &Arc<AttributeWriter>,
-        survivors: &Arc<InheritedOpenFileTracker>,
+        survivors: &Arc<Survivors>,
     ) -> Self {
         WriteWatch {
             survivors: Arc::clone(survivors),
             attributes: Arc::clone(attributes),
-            capacity: Arc::clone(capacity),
+            allocator: Arc::clone(allocator),
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
             base: Arc::clone(base),

@@ -165,7 +165,7 @@ impl WriteWatch {
                 else {
                     return false;
                 };
-                sample.state.fail_for_no_space_unless_claimed(&self.capacity.growth_refusal_error(
+                sample.state.fail_for_no_space_unless_claimed(&self.allocator.growth_refusal_error(
                     cause,
                     &sample.growth,
                     moment,
@@ -197,7 +197,7 @@ impl WriteWatch {
                 | FileGrowthVerdict::Discard(GrowthRefusalCause::FullDisk)
         ) && !had_failed
         {
-            self.capacity.report_min_free_refusal();
+            self.allocator.report_min_free_refusal();
             if risk.was_short && state.mark_failed_unless_claimed() {
                 state.count_refusal(Shortage::Disk);
                 log::warn!(
@@ -237,7 +237,7 @@ impl WriteWatch {
                 continue;
             }
             let growth = FileGrowthFacts {
-                most_bytes: self.capacity.max_bytes_for_in_place_edit(id),
+                most_bytes: self.allocator.max_bytes_for_in_place_edit(id),
                 ..sample.growth
             };
             if let FileGrowthVerdict::Discard(_) =
@@ -273,7 +273,7 @@ impl WriteWatch {
         let lost = Arc::clone(state);
         let may_truncate = move || {
             watch.upgrade().is_some_and(|watch| {
-                (!is_edited || watch.capacity.evict_overgrown_open_value(node))
+                (!is_edited || watch.allocator.evict_overgrown_open_value(node))
                     // `&` does not short-circuit: each call begins to stop its own descriptors, so both must run.
                     && watch.survivors.disable_descriptors_of_discarded(node, is_room_needed) & watch.base.writes.disable_descriptors(node, &lost, is_room_needed)
             })

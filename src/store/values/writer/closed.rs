@@ -56,6 +56,6 @@ impl ValueWriter {
         if let Some(old) = put.replaces {
             self.quotas.check_pin_limit_for_growth(old, uid, needed)?;
         }
-        self.capacity.require_put_could_fit(put, needed)
+        self.allocator.require_put_could_fit(put, needed)
     }
 }

@@ -21,24 +21,24 @@ impl ValueWriter {
         let Allocation { mode, offset, length } = range;
         let tenant = self.base.index.lock().get(id).map_or(TenantNumber::NONE, |node| node.tenant);
         let allocate = || {
-            self.capacity
+            self.allocator
                 .run_with_eviction_on_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length))
         };
         if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 {
             return allocate();
         }
-        if self.capacity.grant_space_up_to_offset(id, file, offset.saturating_add(length))? {
+        if self.allocator.grant_space_up_to_offset(id, file, offset.saturating_add(length))? {
             let make_room =
-                || self.capacity.evict_for_allocation(tenant, range.max_added_bytes(&os::stat(file)?));
-            return self.capacity.allocate_with_evict_and_retry(allocate, make_room);
+                || self.allocator.evict_for_allocation(tenant, range.max_added_bytes(&os::stat(file)?));
+            return self.allocator.allocate_with_evict_and_retry(allocate, make_room);
         }
-        let _alone = self.capacity.lock_fallocate();
+        let _alone = self.allocator.lock_fallocate();
         let make_room = || {
             self.watch.sample_writes();
-            self.capacity.ensure_space_for_fallocate(id, &os::stat(file)?, is_edited, range)
+            self.allocator.ensure_space_for_fallocate(id, &os::stat(file)?, is_edited, range)
         };
         make_room()?;
-        self.capacity.allocate_with_evict_and_retry(allocate, make_room)
+        self.allocator.allocate_with_evict_and_retry(allocate, make_room)
     }
 
     /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use
@@ -49,7 +49,7 @@ impl ValueWriter {
             // A node that is gone will not be published, and needs no space for metadata.
             let Ok(node) = index.get(id) else { return Ok(()) };
             let Ok(key) = index.key_of(id.slot()) else { return Ok(()) };
-            (Arc::clone(&index.tenant(node.tenant).home), key)
+            (Arc::clone(&index.tenant(node.tenant).tenant_epoch), key)
         };
         let record = Record { checksum: Some(0), ..tenant_epoch.new_record_metadata(RecordKind::File, key) };
         match self.base.disk.write_attribute(file, record::XATTR, &record.encode()?, XattrMode::Create) {

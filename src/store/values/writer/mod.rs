@@ -20,21 +20,21 @@ use crate::store::values::editor::ValueEditor;
 use crate::store::values::hits::HitCounter;
 use crate::store::values::mover::RecordMover;
 use crate::store::values::reader::ValueReader;
-use crate::store::values::survivors::InheritedOpenFileTracker;
+use crate::store::values::survivors::Survivors;
 use crate::store::values::tree::KeyTree;
 use crate::store::values::watch::WriteWatch;
 
 /// Stages and publishes values.
 pub(crate) struct ValueWriter {
     watch: Arc<WriteWatch>,
-    survivors: Arc<InheritedOpenFileTracker>,
+    survivors: Arc<Survivors>,
     editor: Arc<ValueEditor>,
     mover: Arc<RecordMover>,
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
-    capacity: Arc<SpaceAllocator>,
-    evicting: Arc<Evictor>,
+    allocator: Arc<SpaceAllocator>,
+    evictor: Arc<Evictor>,
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
@@ -50,14 +50,14 @@ impl ValueWriter {
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
-        evicting: &Arc<Evictor>,
-        capacity: &Arc<SpaceAllocator>,
+        evictor: &Arc<Evictor>,
+        allocator: &Arc<SpaceAllocator>,
         tree: &Arc<KeyTree>,
         hits: &Arc<HitCounter>,
         reader: &Arc<ValueReader>,
         mover: &Arc<RecordMover>,
         editor: &Arc<ValueEditor>,
-        survivors: &Arc<InheritedOpenFileTracker>,
+        survivors: &Arc<Survivors>,
         watch: &Arc<WriteWatch>,
     ) -> Self {
         ValueWriter {
@@ -68,8 +68,8 @@ impl ValueWriter {
             reader: Arc::clone(reader),
             hits: Arc::clone(hits),
             tree: Arc::clone(tree),
-            capacity: Arc::clone(capacity),
-            evicting: Arc::clone(evicting),
+            allocator: Arc::clone(allocator),
+            evictor: Arc::clone(evictor),
             lifetimes: Arc::clone(lifetimes),
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),

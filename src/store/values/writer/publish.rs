@@ -17,7 +17,7 @@ use crate::key::RecordKind;
 use crate::os::{self, Attr, Dir, Timespec};
 use crate::store::base::disk::checksum::{self, ChecksumComputedWithoutLock};
 use crate::store::base::disk::user_attributes::{CLIENT_PIN_XATTR, STAGED_OPEN_FOR_READING_XATTR};
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::expiry::KeyExpiryData;
 use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::base::index::publication::{Publication, Published};
@@ -150,7 +150,7 @@ impl ValueWriter {
         }
         let needs = SpaceRequest { bytes: attr.allocated_bytes(), key: true, is_content: true };
         // Stop the call before it evicts: no key must be evicted for a value that may never be published.
-        let refusal = run_without_slow_work(|| self.capacity.reserve(tenant_epoch, needs, old)).err();
+        let refusal = run_without_slow_work(|| self.allocator.reserve(tenant_epoch, needs, old)).err();
         refusal.filter(|e| matches!(e.kind(), Kind::NoSpace | Kind::TenantQuota))
     }
 
@@ -233,7 +233,7 @@ impl ValueWriter {
         };
         let PublicationTarget { place, old, must_last } = target;
         let shard = || self.records.shard_for_new_record(&staged.tenant_epoch, place.digest, old);
-        let shard = self.capacity.run_with_evict_and_retry(staged.tenant_epoch.number, shard)?;
+        let shard = self.allocator.run_with_evict_and_retry(staged.tenant_epoch.number, shard)?;
         let needs = SpaceRequest {
             bytes: attr.allocated_bytes(),
             key: staged.kind != RecordKind::Directory,
@@ -282,7 +282,7 @@ impl ValueWriter {
         }
         let tenant = staged.tenant_epoch.number;
         let empties = old.is_some() && payload_bytes == 0;
-        self.capacity.retry_with_eviction_and_spare_blocks(tenant, empties, || {
+        self.allocator.retry_with_eviction_and_spare_blocks(tenant, empties, || {
             self.base.disk.write_complete_value_xattr(&staged.file, &record)
         })?;
         staged.record = Some(record);
@@ -298,7 +298,7 @@ impl ValueWriter {
         old: Option<NodeId>,
     ) -> Result<Option<Reservation<'_>>> {
         self.base.disk.note_written(needs.bytes);
-        if self.capacity.keep_space_grant_if_sufficient(staged.node, payload_bytes) {
+        if self.allocator.keep_space_grant_if_sufficient(staged.node, payload_bytes) {
             return Ok(None);
         }
         if staged.kind == RecordKind::File {
@@ -315,7 +315,7 @@ impl ValueWriter {
                 .state
                 .may_have_lost_write_to_full_disk(payload_bytes, self.base.disk.free_space_samples())
             {
-                return Err(self.capacity.no_disk_space_error(
+                return Err(self.allocator.no_disk_space_error(
                     "the store's filesystem was nearly full, so the value may be incomplete",
                 ));
             }
@@ -325,7 +325,7 @@ impl ValueWriter {
         }
         // Release the earlier reservation, or the value would wait for room that it has reserved itself.
         staged.release_reserved_space();
-        self.capacity.reserve(&staged.tenant_epoch, needs, old).map(Some)
+        self.allocator.reserve(&staged.tenant_epoch, needs, old).map(Some)
     }
 
     /// Syncs the staged file if it must last, or if the file was created before the last periodic sync: a start
@@ -378,7 +378,7 @@ impl ValueWriter {
                 put.attr = os::stat(&*staged.file)?;
             }
         }
-        let until = put.old.and_then(|old| self.base.index.lock().pinned_until(old));
+        let until = put.old.and_then(|old| self.base.index.lock().retained_until(old));
         let is_renamed = staged.overwrites.is_none() && staged.kind == RecordKind::File;
         if is_renamed && until.is_some() && until > self.lifetimes.read_retention_end(&staged.file)? {
             self.lifetimes.try_inherit_retention(&staged.file, until)?;
@@ -561,10 +561,10 @@ impl ValueWriter {
         staged: &Staged,
         put: &PublicationState,
     ) -> bool {
-        let old = put.old.filter(|old| index.pinned_until(*old).is_some());
+        let old = put.old.filter(|old| index.retained_until(*old).is_some());
         let old_bytes = old.map_or(0, |old| index.counted_bytes(old));
         let more =
             Usage { bytes: put.attr.allocated_bytes().saturating_sub(old_bytes), keys: old.is_none().into() };
-        self.lifetimes.require_within_timed_pin_limit(index, staged.tenant_epoch.number, more).is_ok()
+        self.lifetimes.require_within_retention_limit(index, staged.tenant_epoch.number, more).is_ok()
     }
 }

@@ -13,7 +13,7 @@ use crate::store::base::disk::checksum::{ChecksumComputedWithoutLock, StatedChec
 use crate::store::base::disk::owner::Owner;
 use crate::store::base::disk::ready_files::PrecreatedStagingFile;
 use crate::store::base::disk::user_attributes::copy_attributes;
-use crate::store::base::epoch::home::TenantEpoch;
+use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::{DirAttr, Directory, NodeId};
 use crate::store::base::open_writes::StagedState;
 use crate::store::base::policy::Opener;
@@ -138,7 +138,7 @@ impl Staged {
     }
 
     /// The value's tenant, in the epoch in which the write began.
-    pub fn home(&self) -> &Arc<TenantEpoch> {
+    pub fn tenant_epoch(&self) -> &Arc<TenantEpoch> {
         &self.tenant_epoch
     }
 
@@ -300,7 +300,7 @@ impl ValueWriter {
 
     /// Makes room for a new directory in `parent`, or fails if its tenant may have no more.
     pub(in crate::store) fn admit_directory(&self, parent: NodeId) -> Result<()> {
-        self.evicting.admit_directory(parent)
+        self.evictor.admit_directory(parent)
     }
 
     /// Stages a value that has a temporary name, or none. It may use a file that was created in advance.
@@ -330,7 +330,7 @@ impl ValueWriter {
     pub(in crate::store) fn count_if_refused(&self, parent: NodeId, error: &Error) {
         let Some(cause) = error.shortage() else { return };
         let counter =
-            self.base.index.lock().tenant_of(parent).map(|tenant| self.refusal_counter(&tenant.home));
+            self.base.index.lock().tenant_of(parent).map(|tenant| self.refusal_counter(&tenant.tenant_epoch));
         counter.iter().for_each(|counter| counter.count(cause, false));
     }
 
@@ -351,18 +351,18 @@ impl ValueWriter {
             let index = self.base.index.lock();
             index.dir(parent)?;
             self.records.refuse_long_key(&index, parent, name)?;
-            (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name))
+            (Arc::clone(&index.tenant_of(parent)?.tenant_epoch), index.child(parent, name))
         };
         match kind {
             RecordKind::Directory => self.admit_directory(parent)?,
-            _ if replaces.is_none() => self.evicting.admit_key(parent)?,
-            _ => self.evicting.admit_open_file(parent)?,
+            _ if replaces.is_none() => self.evictor.admit_key(parent)?,
+            _ => self.evictor.admit_open_file(parent)?,
         }
         // Keep removals waiting until the file is registered, so that a removal finds every staged file to discard.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         step!("stage.create");
         let tenant = tenant_epoch.number;
-        self.capacity.evict_before_create_if_disk_low(EvictionRequester::writer(tenant, replaces))?;
+        self.allocator.evict_before_create_if_disk_low(EvictionRequester::writer(tenant, replaces))?;
         let (staged_name, file) = match ready() {
             Some(PrecreatedStagingFile { name, file, .. }) => (name, file),
             None => {
@@ -372,10 +372,11 @@ impl ValueWriter {
                     self.base.disk.next_file_name_serial()
                 );
                 let create = || self.base.disk.staging().create_file(&name, owner.mode & 0o7777);
-                let file =
-                    self.capacity.retry_with_eviction_and_spare_blocks(tenant, replaces.is_some(), || {
-                        self.base.disk.retry_after_recreating_directories(create)
-                    })?;
+                let file = self.allocator.retry_with_eviction_and_spare_blocks(
+                    tenant,
+                    replaces.is_some(),
+                    || self.base.disk.retry_after_recreating_directories(create),
+                )?;
                 (name, file)
             }
         };
@@ -426,7 +427,7 @@ impl ValueWriter {
             is_edited: false,
         };
         if kind == RecordKind::File {
-            self.capacity.grant_space_for_new_file(node)?;
+            self.allocator.grant_space_for_new_file(node)?;
         }
         Ok(staged)
     }
@@ -463,7 +464,7 @@ impl ValueWriter {
     pub(crate) fn move_staged_to_entry(&self, staged: &Staged, parent: NodeId, name: &[u8]) -> Result<()> {
         let mut index = self.base.index.lock();
         index.dir(parent)?;
-        if index.tenant_of(parent)?.home.number != staged.tenant_epoch.number {
+        if index.tenant_of(parent)?.number() != staged.tenant_epoch.number {
             return Err(Error::new(Kind::CrossTenant, "a key cannot move to another tenant"));
         }
         self.records.refuse_long_key(&index, parent, name)?;
@@ -501,7 +502,7 @@ impl ValueWriter {
         let file = match create() {
             // The mount calls this before background eviction has started, so evict here.
             Err(e) if e.is_full_disk() => {
-                self.evicting.evict_to_watermarks();
+                self.evictor.evict_to_watermarks();
                 create()?
             }
             created => created?,

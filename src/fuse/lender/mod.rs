@@ -1,4 +1,4 @@
-//! `RecordLender` looks up many keys in one request, and passes read-only descriptors of their records to the client. It
+//! `Lender` looks up many keys in one request, and passes read-only descriptors of their records to the client. It
 //! owns the sockets that carry those descriptors.
 //!
 //! A client can thus load all the values of a prompt without a FUSE request for each key.
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
 use crate::fuse::cut_off::DescriptorRevoker;
-use crate::fuse::loads::channels::DescriptorPassingSockets;
+use crate::fuse::lender::channels::DescriptorPassingSockets;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
@@ -19,7 +19,7 @@ use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::Store;
 
 /// Serves the ioctls with which the client library loads values.
-pub(super) struct RecordLender {
+pub(super) struct Lender {
     channels: DescriptorPassingSockets,
     revoker: Arc<DescriptorRevoker>,
     virtual_files: Arc<VirtualFiles>,
@@ -30,15 +30,15 @@ pub(super) struct RecordLender {
     store: Arc<Store>,
 }
 
-tables!(RecordLender { channels } except { revoker, virtual_files, scheduler, access, view, shared, store });
+tables!(Lender { channels } except { revoker, virtual_files, scheduler, access, view, shared, store });
 
-impl Scheduled for RecordLender {
+impl Scheduled for Lender {
     fn scheduler(&self) -> &RequestScheduler {
         &self.scheduler
     }
 }
 
-impl RecordLender {
+impl Lender {
     pub(super) fn new(
         store: &Arc<Store>,
         shared: &Arc<Shared>,
@@ -48,7 +48,7 @@ impl RecordLender {
         virtual_files: &Arc<VirtualFiles>,
         revoker: &Arc<DescriptorRevoker>,
     ) -> Arc<Self> {
-        Arc::new(RecordLender {
+        Arc::new(Lender {
             channels: DescriptorPassingSockets::default(),
             revoker: Arc::clone(revoker),
             virtual_files: Arc::clone(virtual_files),

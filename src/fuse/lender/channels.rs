@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::net::{self, AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 
-use super::RecordLender;
+use super::Lender;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
@@ -161,7 +161,7 @@ impl DescriptorPassingSockets {
     }
 }
 
-impl RecordLender {
+impl Lender {
     /// Lets clients receive descriptors of records. Fails if no safe read-only mount of the store can be made for that.
     pub(crate) fn enable_descriptor_passing(&self, users: &IdmapUserNamespace) -> Result<()> {
         if self.shared.settings.kernel_options.iter().any(|option| option == "ro") {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use fuser::{FileType, INodeNo};
 
-use super::RecordLender;
+use super::Lender;
 use crate::control::load_ioctls::{self, BorrowBatch};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::permissions::require_permissions;
@@ -23,7 +23,7 @@ use crate::workers::pool::PoolJobKind;
 /// An open(2) of a record is taken to have waited for the disk if its thread slept and it took longer than this.
 const DISK_BOUND_OPEN_THRESHOLD: Duration = Duration::from_micros(80);
 
-impl RecordLender {
+impl Lender {
     /// Serves `FENCEFS_IOC_LOOK_UP`, which tells for each of many names in a directory whether it has a value.
     pub(crate) fn serve_batch_lookup_ioctl(
         &self,
