@@ -16,6 +16,7 @@ pub use crate::store::base::policy::{Opener, Order, Policy, Slot, Use, VictimVer
 
 use crate::config::StoreSettings;
 use crate::format::legacy::{self, StorageKey};
+use crate::store::Writer;
 use crate::store::{Owner, Store, StoreRoot};
 
 /// The size of a node of the index.
@@ -55,7 +56,7 @@ impl Filler {
         let owner = Owner { mode: 0o644, uid: 0, gid: 0 };
         let mut staged = self.store.writer.stage(dir, name.as_bytes(), RecordKind::File, owner)?;
         (&**staged.file()).write_all(value).map_err(|e| Error::os("cannot write a value", e))?;
-        self.store.writer.publish(&mut staged, false).map(drop)
+        self.store.writer.publish(&mut staged, Writer::Closed).map(drop)
     }
 
     /// Counts a hit of a key in `top`.

@@ -1,21 +1,27 @@
 //! The argument of the ioctl that finds a batch of keys without counting hits or misses.
-//!
-//! `struct fencefs_find` in the byte order of the machine: u32 version, count, flags, reserved; u64 has_ttl; i32 error[64];
-//! char keys[7168]. The keys follow each other, each ended by a NUL.
 
 use rustix::ioctl::{Opcode, opcode};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::ioctl_argument::{encode_header, parse_header, parse_names, require_exact_size};
+use super::ioctl_argument::{Header, parse_names, read_argument};
 use crate::error::{Result, invalid};
 
 const FLAG_COUNT_AS_USE: u32 = 1;
 const MAX_KEYS: usize = 64;
-const ERRORS_OFFSET: usize = 24;
-const KEYS_OFFSET: usize = ERRORS_OFFSET + 4 * MAX_KEYS;
-pub(super) const ARGUMENT_BYTES: usize = KEYS_OFFSET + 7168;
+
+/// `struct fencefs_find`.
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub(super) struct FindArgument {
+    header: Header,
+    pub(super) has_ttl: u64,
+    errors: [i32; MAX_KEYS],
+    /// The keys follow each other, each ended by a NUL.
+    keys: [u8; 7168],
+}
 
 pub(crate) const FIND_KEYS_IOCTL: Opcode =
-    opcode::read_write::<[u8; ARGUMENT_BYTES]>(super::ioctl::IOCTL_TYPE_BYTE, 4);
+    opcode::read_write::<FindArgument>(super::ioctl::IOCTL_TYPE_BYTE, 4);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FindBatch {
@@ -26,20 +32,24 @@ pub(crate) struct FindBatch {
 
 impl FindBatch {
     pub(crate) fn parse(bytes: &[u8]) -> Result<FindBatch> {
+        FindBatch::of(&read_argument(bytes)?)
+    }
+
+    pub(super) fn of(argument: &FindArgument) -> Result<FindBatch> {
         let why = "the ioctl's argument must be of version 1, with at most 64 keys, `flags` 0 or 1, and `reserved` zero";
-        let parsed = parse_header(require_exact_size::<ARGUMENT_BYTES>(bytes)?, MAX_KEYS);
-        let (count, flags) =
-            parsed.filter(|(_, flags)| flags & !FLAG_COUNT_AS_USE == 0).ok_or_else(|| invalid(why))?;
-        Ok(FindBatch { is_use: flags == FLAG_COUNT_AS_USE, keys: parse_names(&bytes[KEYS_OFFSET..], count)? })
+        let flags = argument.header.parameter;
+        let count = argument.header.count(MAX_KEYS).filter(|_| flags & !FLAG_COUNT_AS_USE == 0);
+        let keys = parse_names(&argument.keys, count.ok_or_else(|| invalid(why))?)?;
+        Ok(FindBatch { is_use: flags == FLAG_COUNT_AS_USE, keys })
     }
 
     /// Encodes the start of the ioctl's argument as the program gets it back. The kernel leaves the rest as it is.
     /// `results` has, for each key, an errno or whether the key has a time to live.
     pub(crate) fn encode_reply(&self, results: &[std::result::Result<bool, i32>]) -> Vec<u8> {
-        let head = encode_header(self.keys.len(), if self.is_use { FLAG_COUNT_AS_USE } else { 0 });
-        let has_ttl = results.iter().rfold(0, |bits, result| bits << 1 | u64::from(*result == Ok(true)));
-        let errors = results.iter().flat_map(|result| result.err().unwrap_or(0).to_ne_bytes());
-        head.chain(has_ttl.to_ne_bytes()).chain(errors).collect()
+        let head = Header::new(self.keys.len(), if self.is_use { FLAG_COUNT_AS_USE } else { 0 });
+        let has_ttl: u64 = results.iter().rfold(0, |bits, result| bits << 1 | u64::from(*result == Ok(true)));
+        let errors: Vec<i32> = results.iter().map(|result| result.err().unwrap_or(0)).collect();
+        [head.as_bytes(), has_ttl.as_bytes(), errors.as_bytes()].concat()
     }
 }
 
@@ -47,6 +57,9 @@ impl FindBatch {
 mod tests {
     use super::*;
     use crate::error::Kind;
+
+    const KEYS_OFFSET: usize = 280;
+    const ARGUMENT_BYTES: usize = 7448;
 
     fn argument(head: [u32; 4], keys: &[u8]) -> Vec<u8> {
         let mut bytes: Vec<_> = head.into_iter().flat_map(u32::to_ne_bytes).collect();

@@ -1,16 +1,14 @@
 //! The ioctls of the control files that submit a removal and query its state.
-//!
-//! `struct fencefs_remove_all` in the byte order of the machine: u32 version, scope, flags, state; char tenant[256]; u64
-//! generation, reserved.
 
 #[cfg(test)]
 mod header_tests;
 
 use rustix::ioctl::{Opcode, opcode};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::command::{Command, ControlLine};
 use super::execute::{find_request_if_visible, remove_all, require_allowed_in_stand_in};
-use super::ioctl_argument::{VERSION, read_u32, read_u64};
+use super::ioctl_argument::{VERSION, read_argument};
 use super::permission::{MountRestrictions, Requester};
 use super::removals::Removals;
 use crate::error::{Result, invalid};
@@ -18,21 +16,29 @@ use crate::key::Tenant;
 use crate::ledger::{RequestName, RequestState};
 use crate::scope::{Generation, Mode, Scope};
 
-const ARGUMENT_BYTES: usize = 288;
 pub(super) const IOCTL_TYPE_BYTE: u8 = 0xfc;
-const REMOVE_ALL: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 1);
-const QUERY_REMOVAL_IOCTL: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 2);
+const REMOVE_ALL: Opcode = opcode::read_write::<RemoveAll>(IOCTL_TYPE_BYTE, 1);
+const QUERY_REMOVAL_IOCTL: Opcode = opcode::read_write::<RemoveAll>(IOCTL_TYPE_BYTE, 2);
 
 const FLAG_LOGICAL_REMOVAL_MODE: u32 = 1;
-const STATE_OFFSET: usize = 12;
-const TENANT_OFFSET: usize = 16;
-const GENERATION_OFFSET: usize = 272;
-const RESERVED_OFFSET: usize = 280;
 
-/// The parsed argument of an ioctl, with its original bytes.
+/// `struct fencefs_remove_all`.
+#[derive(Debug, Clone, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct RemoveAll {
+    version: u32,
+    scope: u32,
+    flags: u32,
+    state: u32,
+    tenant: [u8; 256],
+    generation: u64,
+    reserved: u64,
+}
+
+/// The parsed argument of an ioctl, with its original form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct RemovalArgument {
-    bytes: [u8; ARGUMENT_BYTES],
+    given: RemoveAll,
     scope: Scope,
     mode: Mode,
     generation: Generation,
@@ -40,38 +46,34 @@ struct RemovalArgument {
 
 impl RemovalArgument {
     fn parse(bytes: &[u8]) -> Result<RemovalArgument> {
-        let bytes: [u8; ARGUMENT_BYTES] = bytes
-            .try_into()
-            .map_err(|_| invalid(format!("the ioctl's argument must be {ARGUMENT_BYTES} bytes long")))?;
-        if read_u32(&bytes, 0) != VERSION {
+        let given: RemoveAll = read_argument(bytes)?;
+        if given.version != VERSION {
             return Err(invalid("the ioctl's argument must be of version 1"));
         }
-        let flags = read_u32(&bytes, 8);
-        if flags & !FLAG_LOGICAL_REMOVAL_MODE != 0 || read_u64(&bytes, RESERVED_OFFSET) != 0 {
+        let flags = given.flags;
+        if flags & !FLAG_LOGICAL_REMOVAL_MODE != 0 || given.reserved != 0 {
             return Err(invalid(
                 "the ioctl's argument has unknown flags or a reserved field that is not zero",
             ));
         }
         let mode = if flags & FLAG_LOGICAL_REMOVAL_MODE == 0 { Mode::Physical } else { Mode::Logical };
-        let tenant = &bytes[TENANT_OFFSET..GENERATION_OFFSET];
+        let tenant = &given.tenant;
         let end = tenant.iter().position(|b| *b == 0);
         let name = &tenant[..end.ok_or_else(|| invalid("the tenant's name has no terminating NUL"))?];
-        let scope = match read_u32(&bytes, 4) {
+        let scope = match given.scope {
             0 if !name.is_empty() => return Err(invalid("the global scope takes no tenant name")),
             0 if mode == Mode::Logical => return Err(invalid("a global removal cannot be logical")),
             0 => Scope::Global,
             1 => Scope::Tenant(Tenant::new(name)?),
             other => return Err(invalid(format!("{other} is not a valid scope"))),
         };
-        let generation = Generation(read_u64(&bytes, GENERATION_OFFSET));
-        Ok(RemovalArgument { bytes, scope, mode, generation })
+        let generation = Generation(given.generation);
+        Ok(RemovalArgument { given, scope, mode, generation })
     }
 
     /// Returns the argument with the generation and the state filled in, to be copied back to the program.
-    fn encode_reply(mut self, generation: Generation, state: RequestState) -> [u8; ARGUMENT_BYTES] {
-        self.bytes[STATE_OFFSET..TENANT_OFFSET].copy_from_slice(&(state as u32).to_ne_bytes());
-        self.bytes[GENERATION_OFFSET..RESERVED_OFFSET].copy_from_slice(&generation.0.to_ne_bytes());
-        self.bytes
+    fn encode_reply(self, generation: Generation, state: RequestState) -> Vec<u8> {
+        RemoveAll { state: state as u32, generation: generation.0, ..self.given }.as_bytes().to_vec()
     }
 }
 
@@ -79,11 +81,9 @@ impl RemovalArgument {
 /// (fuzzing) Returns whether `bytes` parse. If so, asserts that an answer changes neither the scope nor the tenant.
 pub(crate) fn fuzz_parse(bytes: &[u8]) -> bool {
     let Ok(call) = RemovalArgument::parse(bytes) else { return false };
-    let answer = call.encode_reply(Generation(1), RequestState::Complete);
-    assert!(
-        answer[..STATE_OFFSET] == bytes[..STATE_OFFSET]
-            && answer[TENANT_OFFSET..GENERATION_OFFSET] == bytes[TENANT_OFFSET..GENERATION_OFFSET]
-    );
+    let answer = call.clone().encode_reply(Generation(1), RequestState::Complete);
+    let answered = RemovalArgument::parse(&answer).expect("it was made here");
+    assert_eq!((answered.scope, answered.mode), (call.scope, call.mode));
     true
 }
 
@@ -117,13 +117,15 @@ pub(crate) fn execute(
         admit(command)?;
         remove_all(removals, asker, &call.scope, call.mode, None)?.request
     };
-    Ok(call.encode_reply(request.generation, request.state).into())
+    Ok(call.encode_reply(request.generation, request.state))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::error::Kind;
+
+    const GENERATION_OFFSET: usize = 272;
 
     fn argument(words: [u32; 4], tenant: &[u8], generation: u64, reserved: u64) -> Vec<u8> {
         let mut bytes: Vec<u8> = words.iter().flat_map(|w| w.to_ne_bytes()).collect();

@@ -1,22 +1,35 @@
 //! The argument of the ioctl that links a batch of files from O_TMPFILE.
-//!
-//! `struct fencefs_link` in the byte order of the machine: u32 version, count; u64 epoch, reserved; i32 error[64]; u64 inode[64];
-//! char names[7168]. The names follow each other, each ended by a NUL.
 
 use rustix::ioctl::{Opcode, opcode};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::ioctl_argument::{VERSION, parse_names, read_u32, read_u64, require_exact_size};
+use super::ioctl_argument::{VERSION, parse_names, read_argument};
 use crate::error::{Result, invalid};
 use crate::key::Epoch;
 
 const MAX_LINKS: usize = 64;
-const ERRORS_OFFSET: usize = 24;
-const INODES_OFFSET: usize = ERRORS_OFFSET + 4 * MAX_LINKS;
-const NAMES_OFFSET: usize = INODES_OFFSET + 8 * MAX_LINKS;
-/// Room for the longest name, in an argument below 8 KiB, the limit of some architectures.
-const ARGUMENT_BYTES: usize = NAMES_OFFSET + 7168;
 
-pub(crate) const LINK: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(super::ioctl::IOCTL_TYPE_BYTE, 3);
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct LinkHeader {
+    version: u32,
+    count: u32,
+    epoch: u64,
+    reserved: u64,
+}
+
+/// `struct fencefs_link`. It has room for the longest name, and stays below 8 KiB, the limit of some architectures.
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct LinkArgument {
+    header: LinkHeader,
+    errors: [i32; MAX_LINKS],
+    inodes: [u64; MAX_LINKS],
+    /// The names follow each other, each ended by a NUL.
+    names: [u8; 7168],
+}
+
+pub(crate) const LINK: Opcode = opcode::read_write::<LinkArgument>(super::ioctl::IOCTL_TYPE_BYTE, 3);
 
 /// One file of a batch, and the name that it is to get.
 #[derive(Debug, PartialEq, Eq)]
@@ -34,25 +47,23 @@ pub(crate) struct LinkBatch {
 
 impl LinkBatch {
     pub(crate) fn parse(bytes: &[u8]) -> Result<LinkBatch> {
-        let bytes = require_exact_size::<ARGUMENT_BYTES>(bytes)?;
-        let count = read_u32(bytes, 4) as usize;
-        if read_u32(bytes, 0) != VERSION || read_u64(bytes, 16) != 0 || count > MAX_LINKS {
+        let LinkArgument { header, inodes, names, .. } = &read_argument(bytes)?;
+        let count = header.count as usize;
+        if header.version != VERSION || header.reserved != 0 || count > MAX_LINKS {
             return Err(invalid(
                 "the ioctl's argument must be of version 1, with at most 64 files and `reserved` zero",
             ));
         }
-        let names = parse_names(&bytes[NAMES_OFFSET..], count)?.into_iter().enumerate();
-        let links = names
-            .map(|(n, name)| TmpfileLink { inode: read_u64(bytes, INODES_OFFSET + 8 * n), name })
-            .collect();
-        Ok(LinkBatch { epoch: Epoch(read_u64(bytes, 8)), links })
+        let names = parse_names(names, count)?;
+        let links = names.into_iter().zip(inodes).map(|(name, &inode)| TmpfileLink { inode, name }).collect();
+        Ok(LinkBatch { epoch: Epoch(header.epoch), links })
     }
 
     /// The start of the argument as the program gets it back, with an errno or 0 for each file. The rest stays as it is.
     pub(crate) fn encode_reply(&self, errors: &[i32]) -> Vec<u8> {
-        let head = [VERSION, self.links.len() as u32].into_iter().flat_map(u32::to_ne_bytes);
-        let head = head.chain([self.epoch.0, 0].into_iter().flat_map(u64::to_ne_bytes));
-        head.chain(errors.iter().flat_map(|error| error.to_ne_bytes())).collect()
+        let header =
+            LinkHeader { version: VERSION, count: self.links.len() as u32, epoch: self.epoch.0, reserved: 0 };
+        [header.as_bytes(), errors.as_bytes()].concat()
     }
 }
 
@@ -60,6 +71,11 @@ impl LinkBatch {
 mod tests {
     use super::*;
     use crate::error::Kind;
+
+    const ERRORS_OFFSET: usize = 24;
+    const INODES_OFFSET: usize = 280;
+    const NAMES_OFFSET: usize = 792;
+    const ARGUMENT_BYTES: usize = 7960;
 
     fn argument(version: u32, count: u32, reserved: u64, names: &[u8]) -> Vec<u8> {
         let mut bytes = [version.to_ne_bytes(), count.to_ne_bytes()].concat();

@@ -5,14 +5,14 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::find_ioctl::{ARGUMENT_BYTES, FindBatch};
+use super::find_ioctl::{FindArgument, FindBatch};
 use super::ioctl::IOCTL_TYPE_BYTE;
-use super::ioctl_argument::read_u64;
+use super::ioctl_argument::read_argument;
 use crate::error::{Result, invalid};
 
-pub(crate) const LOOK_UP: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 5);
+pub(crate) const LOOK_UP: Opcode = opcode::read_write::<FindArgument>(IOCTL_TYPE_BYTE, 5);
 pub(crate) const CONNECT_FD_CHANNEL: Opcode = opcode::read::<u64>(IOCTL_TYPE_BYTE, 6);
-pub(crate) const BORROW_DESCRIPTORS: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 7);
+pub(crate) const BORROW_DESCRIPTORS: Opcode = opcode::read_write::<FindArgument>(IOCTL_TYPE_BYTE, 7);
 
 /// The argument of `BORROW_DESCRIPTORS`.
 pub(crate) struct BorrowBatch {
@@ -24,12 +24,13 @@ pub(crate) struct BorrowBatch {
 }
 
 pub(crate) fn parse_borrow(bytes: &[u8]) -> Result<BorrowBatch> {
-    let batch = FindBatch::parse(bytes)?;
+    let argument: FindArgument = read_argument(bytes)?;
+    let batch = FindBatch::of(&argument)?;
     if batch.keys.iter().any(|name| name.is_empty() || name.contains(&b'/')) {
         return Err(invalid("the ioctl takes only names in its directory"));
     }
     // Each of the two ioctls has one flag, in the same bit.
-    Ok(BorrowBatch { channel: read_u64(bytes, 16), client_verifies: batch.is_use, batch })
+    Ok(BorrowBatch { channel: argument.has_ttl, client_verifies: batch.is_use, batch })
 }
 
 pub(crate) fn parse_look_up(bytes: &[u8]) -> Result<FindBatch> {
@@ -41,9 +42,9 @@ pub(crate) fn parse_look_up(bytes: &[u8]) -> Result<FindBatch> {
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn fuzz_parse(bytes: &[u8]) {
     let mut padded = bytes.to_vec();
-    padded.resize(ARGUMENT_BYTES.max(bytes.len()), 0);
+    padded.resize(size_of::<FindArgument>().max(bytes.len()), 0);
     let Ok(BorrowBatch { batch, .. }) = parse_borrow(&padded) else { return };
     let answer = batch.encode_reply(&vec![Err(libc::ENOENT); batch.keys.len()]);
-    assert!(answer.len() <= ARGUMENT_BYTES && answer[..16] == padded[..16]);
+    assert!(answer.len() <= size_of::<FindArgument>() && answer[..16] == padded[..16]);
     assert!(batch.keys.iter().all(|name| !name.is_empty() && !name.contains(&0) && !name.contains(&b'/')));
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::dir::OpenFor;
 use super::dir::{Dir, DirEntry};
 use crate::error::Result;
 
@@ -34,8 +35,8 @@ impl Below {
     }
 
     /// Opens the regular file `name` in this directory, like [`Dir::open_file`].
-    pub fn open_file(&self, name: impl AsRef<[u8]>, write: bool) -> Result<Option<std::fs::File>> {
-        self.above.open_file(self.path_of_entry(name), write)
+    pub fn open_file(&self, name: impl AsRef<[u8]>, access: OpenFor) -> Result<Option<std::fs::File>> {
+        self.above.open_file(self.path_of_entry(name), access)
     }
 
     /// Opens the file `name` only if the kernel has its path cached, like [`Dir::open_known`].

@@ -15,6 +15,13 @@ use super::owner::{retry_with_widened_mode, run_excluding_temporary_chmods};
 use super::reopen::reopen;
 use crate::error::{Error, Result};
 
+/// What a file is opened for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OpenFor {
+    Read,
+    ReadWrite,
+}
+
 /// An open directory. All access to the store goes through one of these.
 #[derive(Debug)]
 pub struct Dir(OwnedFd);
@@ -142,12 +149,13 @@ impl Dir {
         }
     }
 
-    /// Opens a regular file below this directory for reading and, with `write`, for writing; `None` when there is
-    /// none. Never blocks on a FIFO that somebody put there.
-    pub fn open_file(&self, name: impl AsRef<[u8]>, write: bool) -> Result<Option<File>> {
+    /// Opens a regular file below this directory; `None` when there is none.
+    /// Never blocks on a FIFO that somebody put there.
+    pub fn open_file(&self, name: impl AsRef<[u8]>, access: OpenFor) -> Result<Option<File>> {
         call!("open");
         let name = name.as_ref();
-        let flags = FILE_OPEN_FLAGS | if write { OFlags::RDWR } else { OFlags::RDONLY };
+        let flags =
+            FILE_OPEN_FLAGS | if access == OpenFor::ReadWrite { OFlags::RDWR } else { OFlags::RDONLY };
         let open = |flags| self.open_beneath(name, flags, BENEATH);
         let opened = match open(flags) {
             Err(Errno::ACCESS) => open(OFlags::PATH | OFlags::CLOEXEC)

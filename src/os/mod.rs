@@ -47,7 +47,7 @@ mod waited;
 mod write_out;
 
 pub use below::Below;
-pub use dir::{Dir, DirEntry, EntryType, RenameHow};
+pub use dir::{Dir, DirEntry, EntryType, OpenFor, RenameHow};
 pub use file::{
     Attr, FsSpace, Hole, SetTime, Timespec, XattrMode, born, chmod, chown, copy_range, fallocate,
     lock_exclusive, memory_file, seek_hole, set_times, stat, stat_unsettled, sync_data, sync_file, truncate,

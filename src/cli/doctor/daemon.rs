@@ -7,7 +7,7 @@ use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::shared::holders::read_proc_file;
 use crate::cli::shared::table::{count_with_noun, counted_period, format_time_ago, now_ms};
 use crate::cli::shared::{refusals, unit_file};
-use crate::control::status::TenantEntry;
+use crate::control::status::{Status, TenantEntry};
 use crate::os::kernel::FuseKernelFeature;
 use crate::os::privileges::{DOCKER_RUN_MOUNT_OPTIONS, can_supervise};
 use crate::printable::shell_word;
@@ -254,12 +254,13 @@ fn recent_refusal_finding(tenant: &TenantEntry) -> Option<Finding> {
 }
 
 /// The finding for a tenant that has hardly any hits, because most of its values go before they are read.
-fn early_eviction_finding(tenant: &TenantEntry) -> Option<Finding> {
+fn early_eviction_finding(tenant: &TenantEntry, status: &Status) -> Option<Finding> {
     let has_few_hits = tenant.misses >= MIN_MISSES_IMPLYING_ENGINE && tenant.hits < tenant.misses / 10;
     if !has_few_hits || tenant.evicted_unread_bytes <= tenant.written_bytes / 2 {
         return None;
     }
-    let (cause, cure) = match tenant.evictions.iter().max_by_key(|(_, count)| **count)?.0.as_str() {
+    let reason = tenant.evictions.iter().max_by_key(|(_, count)| **count)?.0.as_str();
+    let (cause, cure) = match reason {
         "expired" => ("a time to live", "raise it with fencefs quota --ttl"),
         "tenant_quota" => refusals::explain("tenant_quota"),
         "quota" => (
@@ -270,10 +271,16 @@ fn early_eviction_finding(tenant: &TenantEntry) -> Option<Finding> {
         _ => return None,
     };
     let hits = count_with_noun(tenant.hits, "hit");
-    let message = format!(
+    let mut message = format!(
         "tenant {} has had {hits} and {} misses, since {cause} evicts most of its values unread",
         tenant.name, tenant.misses
     );
+    let others = status.tenants.iter().filter(|other| other.name != tenant.name);
+    let largest = others.filter_map(|other| Some((other.reserve_bytes?, &other.name))).max();
+    if let Some((bytes, name)) = largest.filter(|_| reason == "quota") {
+        let [reserve, quota] = [bytes, status.quota_bytes].map(crate::config::format_size);
+        message += &format!("; tenant {name} reserves {reserve} of its {quota}");
+    }
     Some(warning(message, cure))
 }
 
@@ -283,7 +290,9 @@ pub(super) fn check_tenant_traffic(live: &LiveMount) -> Vec<Finding> {
     for (dir, tenant) in live.tenants() {
         let counts = [tenant.hits, tenant.misses, tenant.written_bytes];
         totals = std::array::from_fn(|at| counts[at].saturating_add(totals[at]));
-        if let Some(finding) = recent_refusal_finding(tenant).or_else(|| early_eviction_finding(tenant)) {
+        if let Some(finding) =
+            recent_refusal_finding(tenant).or_else(|| early_eviction_finding(tenant, live.status))
+        {
             found.push(finding);
         } else if let [hits, misses @ (MIN_MISSES_IMPLYING_ENGINE..), 0] = counts {
             let message = format!("{} had {misses} misses, but nothing was written to it", dir.display());

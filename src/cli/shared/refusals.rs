@@ -8,7 +8,7 @@ const CAUSES: [(&str, &str, &str); 6] = [
     (
         "tenant_quota",
         "the tenant's own quota",
-        "raise its quota with fencefs quota, or delete, unpin or close some of its files",
+        "raise its quota, in the tenants file or with fencefs quota, well above its largest value, or unpin or close some of its files",
     ),
     (
         "reserves",

@@ -15,6 +15,7 @@ use crate::config::format_size;
 use crate::format::checkpoint::{Reader, SHARD_COUNT_MEANING_REMOVED};
 use crate::format::layout;
 use crate::os::Dir;
+use crate::os::OpenFor;
 
 /// How long a person at a terminal has to press Ctrl-C.
 const CTRL_C_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -44,7 +45,7 @@ pub(in crate::cli) fn warn_before_mount(store: &Path, quota_bytes: u64) {
 }
 
 fn used_bytes_at_last_clean_stop(store: &Path) -> Option<u64> {
-    let file = Dir::open_root(store).ok()?.open_file(layout::CHECKPOINT, false).ok()??;
+    let file = Dir::open_root(store).ok()?.open_file(layout::CHECKPOINT, OpenFor::Read).ok()??;
     let tenants = Reader::new(file).ok()?.preface.tenants;
     let kept = tenants.iter().filter(|tenant| tenant.shards != SHARD_COUNT_MEANING_REMOVED);
     Some(kept.map(|tenant| tenant.bytes).fold(0, u64::saturating_add))

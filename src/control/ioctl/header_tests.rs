@@ -7,7 +7,7 @@ use super::{QUERY_REMOVAL_IOCTL, REMOVE_ALL, RemovalArgument};
 use crate::control::find_ioctl::{FIND_KEYS_IOCTL, FindBatch};
 use crate::control::link_ioctl::{LINK, LinkBatch, TmpfileLink};
 use crate::control::load_ioctls::{self, BORROW_DESCRIPTORS, CONNECT_FD_CHANNEL, LOOK_UP};
-use crate::control::retain_ioctl::{EvictionProtectionBatch, RETAIN_OPCODE};
+use crate::control::retain_ioctl::{RETAIN_OPCODE, RetainBatch};
 use crate::key::{Epoch, Tenant};
 use crate::ledger::RequestState;
 use crate::scope::{Generation, Mode, Scope};
@@ -90,7 +90,7 @@ fn the_batches_have_the_daemons_layouts() {
     assert_eq!((borrow.channel, borrow.client_verifies), (77, true));
 
     let bytes = structure("retain", &format!(r#"{both}, .seconds = 60, .keys = "a\0b""#));
-    let batch = EvictionProtectionBatch::parse(&bytes).unwrap();
-    assert_eq!(batch, EvictionProtectionBatch { seconds: 60, keys });
+    let batch = RetainBatch::parse(&bytes).unwrap();
+    assert_eq!(batch, RetainBatch { seconds: 60, keys });
     assert!(bytes.starts_with(&batch.encode_reply([5, 0].into_iter())));
 }

@@ -12,6 +12,7 @@ use crate::key::{RecordKind, Tenant};
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::{Applied, Baseline, EtcdLedger, Ledger, Pending};
 use crate::scope::{Generation, Mode, Scope};
+use crate::store::Writer;
 use crate::store::{NodeId, Outline, Owner, ROOT, Store, StoreRoot};
 
 const NAME: &str = "returns";
@@ -31,7 +32,7 @@ fn make_tenant(store: &Store) -> NodeId {
 fn put(store: &Arc<Store>, dir: NodeId) {
     let mut staged = store.writer.stage(dir, b"key", RecordKind::File, owner()).unwrap();
     (&**staged.file()).write_all(b"value").unwrap();
-    store.writer.publish(&mut staged, false).unwrap();
+    store.writer.publish(&mut staged, Writer::Closed).unwrap();
 }
 
 fn has_value(store: &Store) -> bool {

@@ -1,7 +1,7 @@
 //! Pins keys for a limited time: one through the attribute `user.fencefs.retain`, or many through an ioctl on a tenant's control file.
 
 use super::AttributeEditor;
-use crate::control::retain_ioctl::EvictionProtectionBatch;
+use crate::control::retain_ioctl::RetainBatch;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::batch_caller::BatchIoctlCaller;
 use crate::fuse::access::permissions::require_permissions;
@@ -49,7 +49,7 @@ impl AttributeEditor {
         control: VirtualIno,
         argument: &[u8],
     ) -> Result<Vec<u8>> {
-        let batch = EvictionProtectionBatch::parse(argument)?;
+        let batch = RetainBatch::parse(argument)?;
         let tenant = self.access.tenant_of_virtual_inode(control)?.ok_or_else(Error::no_key)?;
         let caller = BatchIoctlCaller::new(who, tenant);
         let mut errno = 0;

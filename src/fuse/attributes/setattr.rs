@@ -110,9 +110,8 @@ impl AttributeEditor {
         };
         let cuts = size.is_some()
             && (reads() || (fh.is_none() && self.view.staged_write_seen_by_caller(who, id).is_some()));
-        let is_slow = cuts
-            || self.store.records.is_in_legacy_directory(id)
-            || self.store.reader.is_change_likely_to_block(id);
+        let is_slow =
+            cuts || self.store.records.is_attached(id) || self.store.reader.is_change_likely_to_block(id);
         // Wait for pending last closes in the directory, since the last close of an overwrite would change its times again.
         let after = if set.mtime == SetTime::Keep {
             Vec::new()

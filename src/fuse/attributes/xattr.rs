@@ -312,7 +312,7 @@ impl AttributeEditor {
         if self.is_root_or_tenant_dir(id) {
             return Ok(None);
         }
-        self.store.mover.copy_mooncake_value_into_store(id)?;
+        self.store.mover.ensure_record(id)?;
         let tenant_epoch = self.store.records.tenant_epoch_of(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         change().map(Some)

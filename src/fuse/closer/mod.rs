@@ -22,6 +22,7 @@ use crate::fuse::writes::state::{FlushFacts, SizeAndMtimeSample, WriteAction, Wr
 use crate::os::{self, Attr};
 use crate::store::NodeId;
 use crate::store::Store;
+use crate::store::Writer;
 use crate::workers::pool::PoolJobKind;
 
 /// Serves FLUSH and RELEASE for the files of values.
@@ -302,7 +303,7 @@ impl FileCloser {
             .filter(|_| action == WriteAction::Publish && !handle.is_overwriting_through_old_inode())
         {
             let value = Arc::clone(&writing);
-            let run = move |closer: &Arc<Self>, _: &_| closer.publisher.publish(&value, false);
+            let run = move |closer: &Arc<Self>, _: &_| closer.publisher.publish(&value, Writer::Closed);
             let plan = SchedulingPlan { waits: false, work, ..SchedulingPlan::for_change(is_slow) };
             return self.scheduler.schedule(self, plan, handle, run, move |closer, handle, published| {
                 done(closer.publisher.clean_up_after_last_close(&writing, Some(&handle.open), published))

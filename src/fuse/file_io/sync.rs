@@ -11,6 +11,7 @@ use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::table::Handle;
 use crate::fuse::scheduler::schedule::SchedulingPlan;
 use crate::fuse::writes::state::{WriteEvent, WriteState};
+use crate::store::Writer;
 
 /// How long an FSYNC that publishes a value waits for the old entry's invalidation. The close waits until that is done.
 const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(50);
@@ -62,7 +63,7 @@ impl FileIo {
             staged.write_out()?;
         }
         drop(staged);
-        let stale = if publishes { self.publisher.publish(writing, true)? } else { None };
+        let stale = if publishes { self.publisher.publish(writing, Writer::StillOpen)? } else { None };
         // An overwrite is still staged here. Its later publication syncs it.
         if writing.integrity.is_published() {
             self.store.attributes.sync_value(

@@ -25,6 +25,7 @@ use crate::fuse::writes::state::{WriteEvent, WriteState};
 use crate::fuse::writes::table::LockedNamesGuard;
 use crate::key::RecordKind;
 use crate::store::NodeId;
+use crate::store::Writer;
 
 /// What MKDIR, MKNOD and SYMLINK make.
 pub(crate) enum EntryKindToCreate {
@@ -59,7 +60,7 @@ impl DirectoryEditor {
                 let mut staged = owner.stage_value_with_acl(|owner| {
                     self.store.writer.stage(at.dir, &at.name, RecordKind::File, owner)
                 })?;
-                self.store.writer.publish(&mut staged, false)?;
+                self.store.writer.publish(&mut staged, Writer::Closed)?;
                 self.publisher.note_temp_file_created_without_open(&at);
                 staged.node()
             }

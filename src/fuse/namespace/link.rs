@@ -14,6 +14,7 @@ use crate::fuse::scheduler::schedule::{RunOn, SchedulingPlan, reply_with_result}
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::state::{WriteAction, WriteEvent};
 use crate::store::NodeId;
+use crate::store::Writer;
 
 impl DirectoryEditor {
     /// The write of an inode that O_TMPFILE has made, and that was never linked.
@@ -73,7 +74,11 @@ impl DirectoryEditor {
             self.shared.cache.uncount_negative_entry(to.dir, &to.name);
         }
         if writing.apply_event(WriteEvent::LinkEnded) == WriteAction::Finish {
-            self.publisher.clean_up_after_last_close(writing, None, self.publisher.publish(writing, false));
+            self.publisher.clean_up_after_last_close(
+                writing,
+                None,
+                self.publisher.publish(writing, Writer::Closed),
+            );
         }
         // A removal may have deleted the directory or discarded the value.
         linked.map_err(|e| writing.check_not_cancelled_by_removal().err().unwrap_or(e))
@@ -83,7 +88,7 @@ impl DirectoryEditor {
         let client = self.shared.opens.processes.opener_for_eviction_order(who);
         self.store.writer.name_unnamed_value(&mut writing.staged.lock(), to.dir, &to.name, client)?;
         // The stale entry that `publish` returns is ignored, since the caller tells the kernel of the new entry.
-        if let Err(e) = self.publisher.publish(writing, true) {
+        if let Err(e) = self.publisher.publish(writing, Writer::StillOpen) {
             self.store.writer.remove_staged_name(&writing.staged.lock());
             // If the value is published, only its sync has failed, yet the kernel takes the name to be still free.
             let stale = writing.integrity.is_published().then(|| to.clone());

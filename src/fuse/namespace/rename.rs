@@ -57,6 +57,7 @@ use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, StagedFileVisibility};
 use crate::fuse::writes::state::{WriteEvent, WriteState};
 use crate::os::RenameHow;
+use crate::store::Writer;
 
 /// A rename of one name to another.
 #[derive(Clone, Copy)]
@@ -170,7 +171,9 @@ impl DirectoryEditor {
         }
         if let Some(overwrite) = own.take_if(|writing| !writing.is_for_new_key()) {
             // Publish the caller's overwrite first, since the kernel is about to move the old inode's entry.
-            self.shared.cache.run_after_entry_invalidated(self.publisher.publish(&overwrite, true)?, || ());
+            self.shared
+                .cache
+                .run_after_entry_invalidated(self.publisher.publish(&overwrite, Writer::StillOpen)?, || ());
             source.inspect(|old| self.shared.cache.invalidate_attributes(*old));
             source = self.store.records.child(from.dir, &from.name);
         }
@@ -195,7 +198,7 @@ impl DirectoryEditor {
             self.update_temp_files_after_rename(change);
         }
         // If another process had published a value under the old name, the caller's staged value now replaces it.
-        own.map(|writing| self.publisher.publish(&writing, true)).transpose()?;
+        own.map(|writing| self.publisher.publish(&writing, Writer::StillOpen)).transpose()?;
         self.shared.cache.invalidate_listing(from.dir);
         self.shared.cache.invalidate_listing(to.dir);
         step!("rename.answer");
@@ -236,7 +239,7 @@ impl DirectoryEditor {
         self.set_name_of_staged_write(writing, change.to)?;
         writing.staged.lock().mark_as_renamed_by(self.shared.opens.processes.opener_for_eviction_order(who));
         // The kernel moves the entry itself, so the stale entry that `publish` returns is ignored.
-        match self.publisher.publish(writing, true) {
+        match self.publisher.publish(writing, Writer::StillOpen) {
             Ok(_) => {}
             Err(e) if !writing.is_staged() => return Err(e),
             // The request runs again, and must find the value under its old name.

@@ -217,7 +217,7 @@ impl NodeView {
         open: &'a OpenInode,
     ) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
-            && !self.store.records.is_in_legacy_directory(open.node)
+            && !self.store.records.is_attached(open.node)
             && self.store.tree.is_visible_or_staged_in_directory(open.node)
             && let Some(value) =
                 self.store.reader.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())

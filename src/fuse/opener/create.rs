@@ -23,6 +23,7 @@ use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::key::RecordKind;
 use crate::os::kernel::FuseKernelFeature;
+use crate::store::Writer;
 use crate::store::{NodeId, Staged};
 
 impl FileOpener {
@@ -223,7 +224,7 @@ impl FileOpener {
         named: &ResolvedEntryName,
         mut staged: Staged,
     ) -> Result<OpenedFile> {
-        self.store.writer.publish(&mut staged, false)?;
+        self.store.writer.publish(&mut staged, Writer::Closed)?;
         self.shared.cache.invalidate_listing(named.at.dir);
         self.invalidate_path_if_by_key(named);
         self.open_published_and_count_lookup(
@@ -244,7 +245,7 @@ impl FileOpener {
                 log::warn!("cannot update the record of a file whose creation has failed: {e}");
             }
         };
-        self.store.writer.publish(&mut staged, true).inspect_err(|_| end_edit(&staged))?;
+        self.store.writer.publish(&mut staged, Writer::StillOpen).inspect_err(|_| end_edit(&staged))?;
         self.shared.cache.invalidate_listing(named.at.dir);
         self.invalidate_path_if_by_key(named);
         let writing =

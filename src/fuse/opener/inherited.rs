@@ -117,9 +117,8 @@ impl FileOpener {
     }
 
     fn open_stored_file(&self, at: &EntryName) -> Option<(NodeId, File, Attr)> {
-        let is_record = |id: &NodeId| {
-            !self.store.records.is_directory(*id) && !self.store.records.is_in_legacy_directory(*id)
-        };
+        let is_record =
+            |id: &NodeId| !self.store.records.is_directory(*id) && !self.store.records.is_attached(*id);
         let id = self.store.records.child(at.dir, &at.name).filter(is_record)?;
         let record = self.store.attributes.open_record_for_attributes(id).ok()??;
         let attr = os::stat(&record).ok()?;

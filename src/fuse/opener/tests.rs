@@ -22,6 +22,7 @@ use crate::fuse::writes::OpenFileFlags;
 use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::key::RecordKind;
 use crate::os::{self, RenameHow};
+use crate::store::Writer;
 use crate::store::{self, NodeId, Owner};
 use crate::sync::scheduled::{explore_interleavings, find_failing_interleaving};
 
@@ -38,7 +39,7 @@ fn replace(fs: &TestFs, value: u32, renames: bool) {
     let mut staged =
         fs.store.writer.stage(fs.shared.inodes.mount_root_node(), name, RecordKind::File, OWNER).unwrap();
     (&**staged.file()).write_all(&value.to_le_bytes()).unwrap();
-    fs.store.writer.publish(&mut staged, false).unwrap();
+    fs.store.writer.publish(&mut staged, Writer::Closed).unwrap();
     if renames {
         fs.store
             .namespace

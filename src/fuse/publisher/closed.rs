@@ -18,6 +18,7 @@ use crate::fuse::writes::state::{SizeAndMtimeSample, WriteEvent, WriteState, Wri
 use crate::key::TenantNumber;
 use crate::os::Attr;
 use crate::store::NodeId;
+use crate::store::Writer;
 use crate::sync::Mutex;
 
 /// How often the timer looks for closed values that are held.
@@ -247,7 +248,7 @@ impl ValuePublisher {
         for writing in self.closed.all() {
             let content = SizeAndMtimeSample::from(&writing.attr());
             if writing.state(|write| write.is_published_by_release(content))
-                && let Err(e) = self.publish(&writing, false)
+                && let Err(e) = self.publish(&writing, Writer::Closed)
             {
                 log::warn!("a value was not published at the end of the mount: {e}");
             }

@@ -13,6 +13,7 @@ use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{WriteAction, WriteEvent, WriteState};
 use crate::os::{self, SetTime};
 use crate::store::SetAttr;
+use crate::store::Writer;
 use crate::store::values::attributes::change::have_same_attributes;
 
 impl ValuePublisher {
@@ -39,7 +40,7 @@ impl ValuePublisher {
             Ok(None)
         };
         if let Ok(Some(made)) = &kept {
-            let stale = self.clean_up_after_last_close(made, None, self.publish(made, false));
+            let stale = self.clean_up_after_last_close(made, None, self.publish(made, Writer::Closed));
             self.shared.cache.run_after_entry_invalidated(stale, || ());
         }
         if handle.is_overwriting_through_old_inode() {
@@ -51,7 +52,11 @@ impl ValuePublisher {
         }
         // For a value that is no longer staged, `publish` only tells the store that the writing has ended.
         let own_inode = (!handle.is_overwriting_through_old_inode()).then_some(&*handle.open);
-        self.clean_up_after_last_close(writing, own_inode, kept.and_then(|_| self.publish(writing, false)))
+        self.clean_up_after_last_close(
+            writing,
+            own_inode,
+            kept.and_then(|_| self.publish(writing, Writer::Closed)),
+        )
     }
 
     /// Cleans up after a last close has tried to publish a write. `open` is its inode, if that open is still counted.

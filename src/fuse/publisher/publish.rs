@@ -13,6 +13,7 @@ use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
 use crate::store::NodeId;
+use crate::store::Writer;
 
 impl ValuePublisher {
     /// Whether every close and every change of a name syncs.
@@ -20,9 +21,10 @@ impl ValuePublisher {
         self.store.settings.durability == Durability::Fsync
     }
 
-    /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close passes `false`
-    /// for `still_open`, which also ends the writing of a value that is published already.
-    pub(crate) fn publish(&self, writing: &PendingWrite, still_open: bool) -> Result<StaleEntry> {
+    /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close passes
+    /// [`Writer::Closed`], which also ends the writing of a value that is published already.
+    pub(crate) fn publish(&self, writing: &PendingWrite, writer: Writer) -> Result<StaleEntry> {
+        let still_open = writer == Writer::StillOpen;
         let finished = if still_open { Instant::now() } else { writing.finished_at() };
         let is_acknowledged =
             !still_open && writing.closed_at().is_some() && writing.state(WriteState::is_closed_by_opener);
@@ -65,7 +67,8 @@ impl ValuePublisher {
         let still_open =
             still_open && writing.state(|write| write.is_open() || !write.is_closed_awaiting_rename());
         let at = writing.target_name();
-        let published = self.store.writer.publish(&mut staged, still_open);
+        let writer = if still_open { Writer::StillOpen } else { Writer::Closed };
+        let published = self.store.writer.publish(&mut staged, writer);
         if published.is_ok() {
             stall!("close.published");
             writing.apply_event(WriteEvent::Committed);
@@ -120,7 +123,7 @@ impl ValuePublisher {
 
     /// Publishes a value outside any request of its writer, so an error is only logged.
     pub(crate) fn publish_logging_errors(&self, writing: &PendingWrite) {
-        match self.publish(writing, true) {
+        match self.publish(writing, Writer::StillOpen) {
             Ok(stale) => self.shared.cache.run_after_entry_invalidated(stale, || ()),
             Err(e) => log::info!("a value was not published: {e}"),
         }

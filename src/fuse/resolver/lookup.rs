@@ -217,9 +217,7 @@ impl NameResolver {
             let tenant_epoch = Arc::clone(&open.tenant_epoch);
             return Ok(Some(ValueKeptOpenForRetry { node, kind, file, tenant_epoch, staged: Some(seen) }));
         }
-        if self.store.records.is_in_legacy_directory(node)
-            || self.store.reader.needs_verification_before_use(node)
-        {
+        if self.store.records.is_attached(node) || self.store.reader.needs_verification_before_use(node) {
             return Ok(None);
         }
         match self.store.records.tenant_epoch_of(node).and_then(|tenant_epoch| {

@@ -23,6 +23,7 @@ use crate::key::TenantNumber;
 use crate::key::{Key, RecordKind, Tenant};
 use crate::os::{self, Attr, SetTime, Timespec};
 use crate::store::Store;
+use crate::store::Writer;
 use crate::store::base::disk::owner::Owner;
 use crate::store::base::index::expiry::time_between;
 use crate::store::base::index::load_row::add_directory_without_record;
@@ -403,7 +404,7 @@ impl ImportJob<'_> {
             return self.report_issue(row, ImportIssue::Changed);
         }
         os::set_times(&**staged.file(), SetTime::At(found.attr.atime), SetTime::At(found.attr.mtime))?;
-        self.store.writer.publish(&mut staged, false)?;
+        self.store.writer.publish(&mut staged, Writer::Closed)?;
         step!("import.copied");
         let mut summary = self.summary.lock();
         summary.imported += 1;

@@ -19,6 +19,7 @@ use std::os::unix::fs::FileExt;
 use super::packs::{MooncakePackFiles, read_error};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Pack, Packed, Part, Span, bucket};
+use crate::os::OpenFor;
 use crate::os::{self, Attr, RangeLock, RenameHow, SetTime};
 use crate::store::base::disk::AppliedDiskChange;
 
@@ -143,7 +144,7 @@ impl MooncakePackFiles {
     /// needs no free block or inode.
     fn zero_out_keys_in_index(&self, pack: Pack, keys: &[Span]) -> Result<()> {
         let name = pack.name(Part::Index);
-        let Some(index) = self.dir.open_file(&name, true)? else { return Ok(()) };
+        let Some(index) = self.dir.open_file(&name, OpenFor::ReadWrite)? else { return Ok(()) };
         for key in keys {
             step!("bucket.erase");
             let done = index.write_all_at(&vec![0; key.bytes as usize], key.offset);
@@ -162,7 +163,9 @@ impl MooncakePackFiles {
         kept: &[Packed],
         unfreed: &mut Vec<Packed>,
     ) -> Result<()> {
-        let Some(file) = self.dir.open_file(pack.name(Part::Values), true)? else { return Ok(()) };
+        let Some(file) = self.dir.open_file(pack.name(Part::Values), OpenFor::ReadWrite)? else {
+            return Ok(());
+        };
         let mut open = Vec::new();
         let mut closed = BTreeMap::new();
         for value in unfreed.iter() {
@@ -215,7 +218,7 @@ impl MooncakePackFiles {
     pub(in crate::store) fn require_hole_punching_support(&self) -> Result<()> {
         let (packs, _) = self.list_usable_and_rejected_packs()?;
         let Some(pack) = packs.first() else { return Ok(()) };
-        let file = match self.dir.open_file(pack.name(Part::Values), true) {
+        let file = match self.dir.open_file(pack.name(Part::Values), OpenFor::ReadWrite) {
             Ok(Some(file)) => file,
             // The bucket is not writable, so the test cannot run. Accept the directory: each deletion will report its
             // own error.

@@ -7,6 +7,7 @@ use super::key_locks::KeyGuard;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, MAX_KEY_BYTES, RecordKind, Tenant};
 use crate::os;
+use crate::os::OpenFor;
 use crate::scope::Scope;
 use crate::store::base::disk::record_file::RecordPath;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
@@ -114,8 +115,9 @@ impl Records {
 
     /// Returns whether the record at `place` was synced by a program, so that a power loss must leave its key a value.
     pub(in crate::store) fn is_synced(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<bool> {
-        let file =
-            tenant_epoch.dir.open_file(place.current_location_during_rename(tenant_epoch).path(), false)?;
+        let file = tenant_epoch
+            .dir
+            .open_file(place.current_location_during_rename(tenant_epoch).path(), OpenFor::Read)?;
         file.map_or(Ok(false), |file| self.base.horizon.was_synced_by_program(&file))
     }
 
@@ -169,14 +171,14 @@ impl Records {
     }
 
     /// Returns whether a linked value is served from the attached legacy directory, and not from a record of the store.
-    pub(crate) fn is_in_legacy_directory(&self, id: NodeId) -> bool {
-        self.attached_legacy_dir().is_some() && self.base.index.lock().is_served_from_legacy_dir(id)
+    pub(crate) fn is_attached(&self, id: NodeId) -> bool {
+        self.attached_legacy_dir().is_some() && self.base.index.lock().is_attached(id)
     }
 
     /// Returns whether `old`, a node that is about to be replaced, exists and has its record in the store rather than in
     /// the attached legacy directory.
     pub(in crate::store) fn has_record_in_store(&self, old: Option<NodeId>) -> bool {
-        old.is_some_and(|id| !self.is_in_legacy_directory(id))
+        old.is_some_and(|id| !self.is_attached(id))
     }
 
     /// Removes a node from its directory in the index, because its record is gone. Also tells the mount to

@@ -3,6 +3,7 @@
 use super::Records;
 use crate::at_once::require_blocking_allowed;
 use crate::error::Result;
+use crate::os::OpenFor;
 use crate::store::base::disk::record_file::RecordLookup;
 use crate::store::base::index::{Index, NodeId};
 
@@ -22,11 +23,11 @@ impl Records {
             Err(_) if is_gone(&self.base.index.lock()) => return Ok(()),
             lease => lease?,
         };
-        let Some(locked) = self.lock_key(id)?.filter(|_| !self.is_in_legacy_directory(id)) else {
+        let Some(locked) = self.lock_key(id)?.filter(|_| !self.is_attached(id)) else {
             return Ok(());
         };
         let RecordLookup::Record(file, attr, record) =
-            self.open_record(&tenant_epoch, &locked.place, false)?
+            self.open_record(&tenant_epoch, &locked.place, OpenFor::Read)?
         else {
             return Ok(());
         };
@@ -34,12 +35,12 @@ impl Records {
             return Ok(());
         }
         let outcome = if record.pinned || self.base.index.lock().is_never_evicted(id) {
-            self.delete_legacy_copy_before_change(&tenant_epoch, &locked.place.key)?;
+            self.delete_shadow(&tenant_epoch, &locked.place.key)?;
             self.delete_rename_leftover_record(&tenant_epoch, &locked.place)?;
             self.quarantine_key(&tenant_epoch, &locked.place, WRITE_ERROR_QUARANTINE_REASON)?;
             Ok(())
         } else {
-            self.delete_legacy_copy_and_record(&locked)?.outcome.map(drop)
+            self.delete_all_copies(&locked)?.outcome.map(drop)
         };
         self.unlink_node_of_missing_record(id);
         self.base.disk.health().forget_damaged(id.0);

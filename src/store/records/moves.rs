@@ -7,6 +7,7 @@ use super::place::RenameSourceFile;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{MAX_XATTR_BYTES, Record};
 use crate::key::{RecordKind, is_temporary_name};
+use crate::os::OpenFor;
 use crate::os::{self, Attr};
 use crate::store::base::disk::record_file::{RecordLookup, RecordPath, key_not_found_error};
 use crate::store::base::disk::user_attributes::copy_attributes;
@@ -43,7 +44,7 @@ impl Records {
         in_dir_rename: bool,
     ) -> Result<RecordMoveOutcome> {
         let KeyChange { id, old, new, target } = change;
-        let (file, before, mut record) = match self.open_record(tenant_epoch, old, false)? {
+        let (file, before, mut record) = match self.open_record(tenant_epoch, old, OpenFor::Read)? {
             RecordLookup::Record(file, attr, record) => (file, attr, record),
             RecordLookup::Absent if old.kind == RecordKind::Directory => {
                 return Ok(RecordMoveOutcome { blocks: None, delete_error: None, synced: Ok(()) });

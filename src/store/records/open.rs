@@ -7,6 +7,7 @@ use super::lookup::LockedKey;
 use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::os::Attr;
+use crate::os::OpenFor;
 use crate::store::base::disk::record_file::{RecordLookup, RecordPath, is_obstructed_path_error, judge};
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 
@@ -21,6 +22,13 @@ pub struct OpenValue {
     pub span: Option<Span>,
 }
 
+impl OpenValue {
+    /// Whether the value has a record of its own, rather than a place in another program's file.
+    pub(in crate::store) fn is_record(&self) -> bool {
+        self.span.is_none()
+    }
+}
+
 impl From<(File, Attr)> for OpenValue {
     fn from((file, attr): (File, Attr)) -> OpenValue {
         OpenValue { file, attr, span: None }
@@ -33,7 +41,7 @@ impl Records {
         &self,
         locked: &LockedKey<'_>,
     ) -> Result<Option<OpenValue>> {
-        if self.is_in_legacy_directory(locked.id) {
+        if self.is_attached(locked.id) {
             return self.open_legacy_value(locked);
         }
         Ok(self.open_record_or_drop_key(locked)?.map(OpenValue::from))
@@ -49,7 +57,7 @@ impl Records {
         if let Some(found) = self.open_by_cached_path_or_handle(locked)? {
             return Ok(Some(found));
         }
-        match self.open_record(tenant_epoch, place, false)? {
+        match self.open_record(tenant_epoch, place, OpenFor::Read)? {
             RecordLookup::Record(file, attr, _) => {
                 self.save_file_handle_in_node(id, &file);
                 self.note_record_validated(id, &attr);
@@ -71,16 +79,16 @@ impl Records {
         &self,
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
-        write: bool,
+        access: OpenFor,
     ) -> Result<RecordLookup> {
-        if write && !place.is_resolved {
+        if access == OpenFor::ReadWrite && !place.is_resolved {
             self.delete_rename_leftover_record(tenant_epoch, place)?;
         }
         let on_disk = place.current_location_during_rename(tenant_epoch);
-        match self.open_record_at(tenant_epoch, &on_disk, write)? {
+        match self.open_record_at(tenant_epoch, &on_disk, access)? {
             RecordLookup::Absent if on_disk.digest != place.digest => {
                 tenant_epoch.relocation.mark_record_moved(place.digest);
-                self.open_record_at(tenant_epoch, &place.current_location_during_rename(tenant_epoch), write)
+                self.open_record_at(tenant_epoch, &place.current_location_during_rename(tenant_epoch), access)
             }
             found => Ok(found),
         }
@@ -91,9 +99,9 @@ impl Records {
         &self,
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
-        write: bool,
+        access: OpenFor,
     ) -> Result<RecordLookup> {
-        let file = match tenant_epoch.dir.open_file(place.path(), write) {
+        let file = match tenant_epoch.dir.open_file(place.path(), access) {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(RecordLookup::Absent),
             Err(e) if is_obstructed_path_error(&e) => {

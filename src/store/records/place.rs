@@ -6,6 +6,7 @@ use super::Records;
 use super::lookup::LockedKey;
 use crate::error::{Kind, Result};
 use crate::key::Digest;
+use crate::os::OpenFor;
 use crate::os::{Attr, Dir, RenameHow, Timespec};
 use crate::store::base::disk::AppliedDiskChange;
 use crate::store::base::disk::open_shards::ShardId;
@@ -136,7 +137,7 @@ impl Records {
                 RenameHow::NoReplace,
             );
         }
-        let Ok(Some(file)) = tenant_epoch.dir.open_file(place.path(), false) else { return Ok(()) };
+        let Ok(Some(file)) = tenant_epoch.dir.open_file(place.path(), OpenFor::Read) else { return Ok(()) };
         if let (RecordLookup::Record(_, _, record), Some(key)) = judge(file, tenant_epoch, place.digest)?
             && key != place.key
             && let Some(id) = self.find_key(&tenant_epoch.tenant, &key)?
@@ -169,7 +170,7 @@ impl Records {
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
     ) -> Result<AppliedDiskChange<Option<Timespec>>> {
-        match self.open_record(tenant_epoch, place, false)? {
+        match self.open_record(tenant_epoch, place, OpenFor::Read)? {
             RecordLookup::Record(_, attr, _) => {
                 let digest = place.current_location_during_rename(tenant_epoch).digest;
                 if let Some(shard) = self.base.disk.open_shard_dir(tenant_epoch, digest)? {

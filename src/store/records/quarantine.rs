@@ -6,6 +6,7 @@ use super::Records;
 use crate::error::Result;
 use crate::format::layout;
 use crate::key::Digest;
+use crate::os::OpenFor;
 use crate::os::{self, Dir, RenameHow, XattrMode};
 use crate::store::base::disk::record_file::{RecordPath, WRONG_DIGEST_REASON};
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
@@ -29,7 +30,7 @@ impl Records {
         why: &str,
     ) -> Result<()> {
         let place = place.current_location_during_rename(tenant_epoch);
-        if let Ok(Some(file)) = tenant_epoch.dir.open_file(place.path(), true)
+        if let Ok(Some(file)) = tenant_epoch.dir.open_file(place.path(), OpenFor::ReadWrite)
             && let Err(e) = os::xattr_set(
                 &file,
                 OWNING_TENANT_XATTR,
@@ -74,7 +75,7 @@ impl Records {
             if why == WRONG_DIGEST_REASON {
                 // The file was stored under the wrong name. The key that it really belongs to could still open it
                 // by file handle, so forget that handle.
-                let aside = self.base.disk.quarantine().open_file(&name, false)?;
+                let aside = self.base.disk.quarantine().open_file(&name, OpenFor::Read)?;
                 aside.iter().for_each(|file| self.clear_file_handle_from_nodes(file));
             }
             log::warn!("{path}: {why}; moved to data/{}/{name}", layout::QUARANTINE);

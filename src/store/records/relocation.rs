@@ -5,6 +5,7 @@ use super::lookup::LockedKey;
 use super::moves::{KeyChange, RecordMoveOutcome};
 use crate::error::Result;
 use crate::key::{Key, RecordKind};
+use crate::os::OpenFor;
 use crate::store::base::disk::record_file::{RecordLookup, RecordPath};
 use crate::store::base::epoch::relocation::{ObsoleteRecordAtRenameTarget, UnmovedRecordLocation};
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
@@ -24,7 +25,7 @@ impl Records {
         let old = place.under_stored_key(tenant_epoch, now, kind);
         let new = place.under_stored_key(tenant_epoch, next, kind);
         step!("rename.follow");
-        if !matches!(self.open_record_at(tenant_epoch, &old, false)?, RecordLookup::Record(..)) {
+        if !matches!(self.open_record_at(tenant_epoch, &old, OpenFor::Read)?, RecordLookup::Record(..)) {
             // No valid record is at the old path, so there is nothing to move. If an invalid file is there, the next
             // start will quarantine it.
             tenant_epoch.relocation.mark_record_moved(place.digest);
@@ -119,7 +120,7 @@ impl Records {
         if let Some(next) =
             tenant_epoch.relocation.current_rename_step().and_then(|current| current.apply(&key, kind))
             && let RecordLookup::Record(..) =
-                self.open_record_at(tenant_epoch, &RecordPath::new(tenant_epoch, next, kind), false)?
+                self.open_record_at(tenant_epoch, &RecordPath::new(tenant_epoch, next, kind), OpenFor::Read)?
         {
             return Ok(None);
         }

@@ -135,8 +135,8 @@ impl Records {
 
     /// Deletes the older legacy copy of a key that has a record, if there is one. A failure does not affect
     /// the record: it is logged, shown in the status and retried later.
-    pub(in crate::store) fn delete_legacy_copy_or_retry_later(&self, tenant_epoch: &TenantEpoch, key: &Key) {
-        if let Err(e) = self.delete_legacy_copy_before_change(tenant_epoch, key) {
+    pub(in crate::store) fn delete_shadow_or_retry_later(&self, tenant_epoch: &TenantEpoch, key: &Key) {
+        if let Err(e) = self.delete_shadow(tenant_epoch, key) {
             if let Some(attached) = self.attached_legacy_dir() {
                 attached.failed_retirements.fetch_add(1, Ordering::Relaxed);
             }
@@ -150,11 +150,7 @@ impl Records {
 
     /// Deletes the older legacy copy of a key before its record is deleted or renamed. If this fails, the
     /// record must stay.
-    pub(in crate::store) fn delete_legacy_copy_before_change(
-        &self,
-        tenant_epoch: &TenantEpoch,
-        key: &Key,
-    ) -> Result<()> {
+    pub(in crate::store) fn delete_shadow(&self, tenant_epoch: &TenantEpoch, key: &Key) -> Result<()> {
         let Some(attached) = self.attached_legacy_dir() else { return Ok(()) };
         attached.carry_out_deferred_deletion(&tenant_epoch.tenant, key)?;
         if !self.base.index.lock().has_shadow(tenant_epoch.number, key) {
@@ -171,14 +167,14 @@ impl Records {
     ///
     /// `outcome` holds the deleted record's modification time, or `None` if the value was served from the attached
     /// directory.
-    pub(in crate::store) fn delete_legacy_copy_and_record(
+    pub(in crate::store) fn delete_all_copies(
         &self,
         locked: &LockedKey<'_>,
     ) -> Result<AppliedDiskChange<Option<Timespec>>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
-        self.delete_legacy_copy_before_change(tenant_epoch, &place.key)?;
+        self.delete_shadow(tenant_epoch, &place.key)?;
         self.delete_rename_leftover_record(tenant_epoch, place)?;
-        match self.attached_legacy_dir().filter(|_| self.is_in_legacy_directory(id)) {
+        match self.attached_legacy_dir().filter(|_| self.is_attached(id)) {
             Some(attached) if attached.defer_deletion_of_evicted(&tenant_epoch.tenant, &place.key)? => {
                 self.base.horizon.note_ended_record(place.digest, ATTACHED_INODE);
                 Ok(AppliedDiskChange { outcome: Ok(None) })
@@ -191,7 +187,7 @@ impl Records {
     }
 
     /// Begins to batch this thread's deletions of evicted values from legacy buckets (files of many values).
-    pub(in crate::store) fn begin_legacy_eviction_batch(&self) -> LegacyBucketEvictionBatch<'_> {
+    pub(in crate::store) fn batch_deletions(&self) -> LegacyBucketEvictionBatch<'_> {
         let attached = self.attached_legacy_dir().filter(|attached| attached.deferred.begin_eviction_batch());
         LegacyBucketEvictionBatch(attached.map(|attached| (&*self.base.errors, attached)))
     }
@@ -199,7 +195,7 @@ impl Records {
     /// Carries out the deferred deletions of evicted values from legacy buckets (files of many values). Call it
     /// before renaming or removing a directory, or a crash would bring the evicted keys back under the directory's
     /// old name.
-    pub(in crate::store) fn flush_legacy_bucket_deletions(&self) -> Result<()> {
+    pub(in crate::store) fn flush_deletions(&self) -> Result<()> {
         let attached = self.attached_legacy_dir().filter(|attached| !attached.deferred.is_empty());
         attached.map_or(Ok(()), |attached| attached.deferred.delete_all_now(attached.tree.packs()))
     }

@@ -8,6 +8,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::{Digest, Tenant};
 use crate::ledger::UndeletedStoreFiles;
+use crate::os::OpenFor;
 use crate::os::{self, Dir, EntryType, RenameHow};
 use crate::scope::Scope;
 use crate::store::base::disk::record_attribute::record_of;
@@ -56,7 +57,7 @@ impl Remover {
                     .base
                     .disk
                     .quarantine()
-                    .open_file(&entry.name, false)
+                    .open_file(&entry.name, OpenFor::Read)
                     .map_err(|e| e.context(&path))?;
                 let Some(file) = opened else { continue };
                 owner_of_quarantined(&file)

@@ -3,6 +3,7 @@
 use super::room::{KIB, of_size};
 use super::*;
 use crate::config::TenantEviction;
+use crate::store::Writer;
 
 fn kib(length: usize) -> Vec<u8> {
     vec![7; length << 10]
@@ -89,11 +90,11 @@ fn a_put_waits_for_the_release_of_a_closed_value() {
         bench.attributes.set_pinned(put(&bench, b"pinned", &kib(100)).unwrap(), true).unwrap();
         let mut closed = stage(&bench, default_dir(&bench), b"closed", &kib(60)).unwrap();
         let mut next = stage(&bench, default_dir(&bench), b"next", &kib(60)).unwrap();
-        bench.writer.publish(&mut closed, true).unwrap();
+        bench.writer.publish(&mut closed, Writer::StillOpen).unwrap();
         let store = Arc::clone(&bench);
         fail::cfg_callback("reserve.pause", move || store.writer.end_edit_of_published(&closed).unwrap())
             .unwrap();
-        let published = bench.writer.publish(&mut next, false);
+        let published = bench.writer.publish(&mut next, Writer::Closed);
         fail::remove("reserve.pause");
         published.unwrap();
         assert_eq!(names(&bench), ["pinned", "next"]);

@@ -159,12 +159,8 @@ fn changes_in_place_copy_the_value_up_first() {
         ("truncate", |s, id| s.editor.truncate(id, 2).unwrap(), b"fi"),
         ("mode", |s, id| s.attributes.set_attr(id, &mode(0o600)).unwrap(), b"first"),
         ("pin", |s, id| s.attributes.set_pinned(id, true).unwrap(), b"first"),
-        ("migrate", |s, id| s.mover.copy_mooncake_value_into_store(id).unwrap(), b"first"),
-        (
-            "twice",
-            |s, id| [(); 2].iter().for_each(|()| s.mover.copy_mooncake_value_into_store(id).unwrap()),
-            b"first",
-        ),
+        ("migrate", |s, id| s.mover.ensure_record(id).unwrap(), b"first"),
+        ("twice", |s, id| [(); 2].iter().for_each(|()| s.mover.ensure_record(id).unwrap()), b"first"),
     ];
     for (what, change, expected) in changes {
         let dir = written();
@@ -361,7 +357,7 @@ fn a_name_that_is_no_tenant_is_mapped_or_left_alone() {
     assert_eq!(status(&bench).rejected, 0);
     bench.remover.prove_scope_ownership(&Scope::Tenant(tenant("a"))).unwrap();
     // Migration uses the mapped tenant, both for the new record and to delete the legacy file.
-    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "team-1", b"k")).unwrap();
+    bench.mover.ensure_record(id_of(&bench, "team-1", b"k")).unwrap();
     assert_eq!(files(dir.path()).len(), 3);
     sound_with(&bench, &files(dir.path()));
 }
@@ -547,7 +543,7 @@ fn eviction_takes_legacy_values_in_order() {
         if migrated {
             // Migrate the oldest key last, so that it would become the newest if a migration lost its eviction position.
             for name in order.iter().rev() {
-                bench.mover.copy_mooncake_value_into_store(id_of(&bench, "default", name)).unwrap();
+                bench.mover.ensure_record(id_of(&bench, "default", name)).unwrap();
             }
             assert!(files(dir.path()).is_empty());
         }
@@ -596,7 +592,7 @@ fn a_file_that_vanishes_or_changes_is_a_miss() {
 fn no_checkpoint_tells_of_an_attached_directory() {
     let dir = written();
     let mut bench = Bench::new(attaching(dir.path(), &[]));
-    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "a", b"one")).unwrap();
+    bench.mover.ensure_record(id_of(&bench, "a", b"one")).unwrap();
     bench.close().unwrap();
     assert!(!bench.root().join("checkpoint").exists());
     bench.settings = StoreSettings::default();

@@ -216,7 +216,7 @@ fn a_crash_at_any_step_of_a_migration_leaves_one_value_and_no_rest() {
         for durability in DURABILITIES {
             let rig = rig(durability);
             let dir = crashed_at(&rig, step, |store| {
-                store.mover.copy_mooncake_value_into_store(id_of(store, "a", b"one")).unwrap();
+                store.mover.ensure_record(id_of(store, "a", b"one")).unwrap();
             });
             let moved = !BEFORE.contains(&step);
             let store = open_crashed(&dir, &[]);
@@ -238,7 +238,7 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
         let at = s.tree.tenant_node(&tenant("a")).unwrap();
         put_in(s, at, b"one", b"second").unwrap();
     };
-    let migrate: fn(&Arc<Store>) = |s| s.mover.copy_mooncake_value_into_store(id_of(s, "a", b"one")).unwrap();
+    let migrate: fn(&Arc<Store>) = |s| s.mover.ensure_record(id_of(s, "a", b"one")).unwrap();
     for (step, run) in [("publish.sync", replace), ("migrate.reserve", migrate)] {
         let rig = rig(Durability::Fsync);
         let path = Layout::Legacy.path(&StorageKey::new(&b"a\0one"[..]).unwrap()).unwrap();
@@ -271,7 +271,7 @@ fn a_crash_in_an_unlink_brings_no_older_copy_up() {
     };
     let replace_and_evict: fn(&Store) = |s| {
         fail::cfg("retire.begin", "return").unwrap();
-        s.mover.copy_mooncake_value_into_store(id_of(s, "default", b"k")).unwrap();
+        s.mover.ensure_record(id_of(s, "default", b"k")).unwrap();
         fail::remove("retire.begin");
         s.evictor.evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
     };
@@ -403,7 +403,7 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
 fn a_durable_migration_syncs_the_record_before_the_file_goes() {
     let rig = rig(Durability::Fsync);
     let dir = crashed_at(&rig, "retire.begin", |store| {
-        store.mover.copy_mooncake_value_into_store(id_of(store, "a", b"one")).unwrap()
+        store.mover.ensure_record(id_of(store, "a", b"one")).unwrap()
     });
     assert_eq!(files(&dir.path().join("legacy")).len(), 3, "the file is there until the record is durable");
     assert_eq!(records(&dir.path().join("store")).len(), 1);

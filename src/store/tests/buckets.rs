@@ -125,7 +125,7 @@ fn keys_leave_their_bucket_one_by_one() {
     assert!(!holds(dir.path(), b"first of a") && holds(dir.path(), b"first of b"));
     bench.evictor.evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap();
     put_in(&bench, tenant_b, b"one", b"new of b").unwrap();
-    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "b", b"two")).unwrap();
+    bench.mover.ensure_record(id_of(&bench, "b", b"two")).unwrap();
     assert_eq!(names(dir.path()), ["1.bucket", "1.meta", "2.bucket", "2.meta"]);
     let status_now = status(&bench);
     assert_eq!((status_now.records, status_now.shadows, status_now.migrated), (2, 0, 1));
@@ -138,9 +138,9 @@ fn keys_leave_their_bucket_one_by_one() {
         assert_eq!(bench.tree.check_index_consistency(), [""; 0]);
         bench.reopen();
     }
-    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "b", b"three")).unwrap();
+    bench.mover.ensure_record(id_of(&bench, "b", b"three")).unwrap();
     assert_eq!(names(dir.path()), ["1.bucket", "1.meta"]);
-    bench.mover.copy_mooncake_value_into_store(id_of(&bench, "a", b"sub/two")).unwrap();
+    bench.mover.ensure_record(id_of(&bench, "a", b"sub/two")).unwrap();
     assert_eq!((names(dir.path()), status(&bench).records), (vec![], 0));
 }
 
@@ -313,7 +313,7 @@ mod crashes {
         let _scenario = FailScenario::setup();
         let tenant_a = bench.tree.tenant_node(&tenant("a")).unwrap();
         fail::cfg("bucket.index", "return").unwrap();
-        let batch = bench.records.begin_legacy_eviction_batch();
+        let batch = bench.records.batch_deletions();
         assert!(bench.evictor.evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
         drop(batch);
         assert_eq!(

@@ -12,6 +12,7 @@ use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec, XattrMode};
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::SetAttr;
+use crate::store::Writer;
 
 const MARK: &str = "user.fencefs.stopped";
 
@@ -434,7 +435,7 @@ fn nothing_changes_behind_a_checkpoint() {
     let mut staged = stage(&bench, default_dir(&bench), b"late", b"late").unwrap();
     bench.close().unwrap();
     let refused = |e: crate::error::Error| assert_eq!(e.kind(), Kind::Busy);
-    refused(bench.writer.publish(&mut staged, false).unwrap_err());
+    refused(bench.writer.publish(&mut staged, Writer::Closed).unwrap_err());
     refused(put(&bench, b"new", b"new").unwrap_err());
     refused(bench.namespace.unlink(default_dir(&bench), b"one").unwrap_err());
     refused(bench.namespace.make_dir(default_dir(&bench), b"new", owner()).unwrap_err());

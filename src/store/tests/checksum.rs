@@ -9,6 +9,7 @@ use super::*;
 use crate::config::Checksum;
 use crate::format::record::{self, Record};
 use crate::os;
+use crate::store::Writer;
 use crate::store::base::disk::checksum::{ChecksumComputedWithoutLock, read_sum};
 
 fn with_checksums() -> Bench {
@@ -69,12 +70,12 @@ fn what_was_said_to_have_passed_is_believed_only_when_it_is_all() {
     let passing = staged.passing().unwrap();
     passing.passed(0, b"abc");
     passing.passed(3, b"def");
-    bench.writer.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, Writer::Closed).unwrap();
     assert_eq!(sum_of(&bench, b"a"), Some(xxh3_64(b"abcdef")));
     // The daemon sees only some of the bytes.
     let mut staged = stage(&bench, default_dir(&bench), b"b", b"abcdef").unwrap();
     staged.passing().unwrap().passed(0, b"abc");
-    bench.writer.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, Writer::Closed).unwrap();
     assert_eq!(sum_of(&bench, b"b"), Some(xxh3_64(b"abcdef")));
     // The daemon sees some bytes overwritten.
     let mut staged = stage(&bench, default_dir(&bench), b"c", b"abcdef").unwrap();
@@ -82,7 +83,7 @@ fn what_was_said_to_have_passed_is_believed_only_when_it_is_all() {
         staged.passing().unwrap().passed(0, part);
     }
     staged.passing().unwrap().passed(3, b"def");
-    bench.writer.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, Writer::Closed).unwrap();
     assert_eq!(sum_of(&bench, b"c"), Some(xxh3_64(b"abcdef")));
 }
 
@@ -91,7 +92,7 @@ fn a_value_whose_writer_goes_on_has_one_at_the_end() {
     let bench = with_checksums();
     let mut staged = stage(&bench, default_dir(&bench), b"k", b"first").unwrap();
     staged.passing().unwrap().passed(0, b"first");
-    bench.writer.publish(&mut staged, true).unwrap();
+    bench.writer.publish(&mut staged, Writer::StillOpen).unwrap();
     assert_eq!((sum_of(&bench, b"k"), record_at(&bench.record(b"k")).editing), (None, true));
     (&**staged.file()).write_all(b" and more").unwrap();
     staged.passing().unwrap().passed(5, b" and more");
@@ -106,7 +107,7 @@ fn an_edit_between_publication_and_last_close_is_read_back() {
     let bench = with_checksums();
     let mut staged = stage(&bench, default_dir(&bench), b"k", b"first").unwrap();
     staged.passing().unwrap().passed(0, b"first");
-    bench.writer.publish(&mut staged, true).unwrap();
+    bench.writer.publish(&mut staged, Writer::StillOpen).unwrap();
     let (other, _) = bench.begin_changing_edit(staged.node()).unwrap().unwrap();
     other.write_all_at(b"FIRST", 0).unwrap();
     bench.editor.end_edit(staged.node(), &other).unwrap();

@@ -9,6 +9,7 @@ use super::room::{KIB, VALUE, of_size};
 use super::*;
 use crate::config::Quota;
 use crate::os::{self, XattrMode};
+use crate::store::Writer;
 use crate::store::space::allocator::growth::Allocation;
 
 fn range(offset: u64, length: u64) -> Allocation {
@@ -179,7 +180,7 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
         store.watch.sample_writes();
     };
     fail::cfg_callback("publish.link", look).unwrap();
-    bench.writer.publish(&mut whole, true).unwrap();
+    bench.writer.publish(&mut whole, Writer::StillOpen).unwrap();
     fail::remove("publish.link");
     bench.allocator.require_edited_value_within_quota(whole.node()).unwrap();
     assert_eq!(get(&bench, b"a").unwrap().len(), 160 << 10);

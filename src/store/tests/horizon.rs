@@ -7,6 +7,7 @@ use super::*;
 use crate::config::{Checksum, Durability};
 use crate::format::record;
 use crate::os::{self, XattrMode};
+use crate::store::Writer;
 
 const XATTR: &str = "user.fencefs.horizon";
 
@@ -104,7 +105,7 @@ fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     let dir = default_dir(&bench);
     let mut staged = stage(&bench, dir, b"new", b"value").unwrap();
     staged.write_out().unwrap();
-    bench.writer.publish(&mut staged, true).unwrap();
+    bench.writer.publish(&mut staged, Writer::StillOpen).unwrap();
     bench.attributes.sync_value(staged.node(), staged.file(), false).unwrap();
     bench.writer.end_edit_of_published(&staged).unwrap();
     let published = put(&bench, b"published", b"value").unwrap();
@@ -139,7 +140,7 @@ fn in_a_store_of_the_first_format_the_horizon_moves_for_a_sync() {
     let before = noted(&bench);
     let mut staged = stage(&bench, default_dir(&bench), b"k", b"value").unwrap();
     staged.write_out().unwrap();
-    bench.writer.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, Writer::Closed).unwrap();
     bench.attributes.sync_value(staged.node(), staged.file(), false).unwrap();
     let packed = os::xattr_get(&**staged.file(), record::XATTR, 4096).unwrap().unwrap();
     assert!(!record::Record::decode(&packed).unwrap().synced);

@@ -17,6 +17,7 @@ use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::ledger::Pending;
 use crate::os;
 use crate::scope::Scope;
+use crate::store::Writer;
 use crate::store::base::threads::turn::Turn;
 use crate::store::space::evictor::victims::EvictionRequester;
 use crate::store::values::reader::get::ReadFrom;
@@ -327,7 +328,7 @@ fn stage(store: &Arc<Store>, parent: NodeId, name: &[u8], value: &[u8]) -> Resul
 /// Publishes a value below a directory.
 fn put_in(store: &Arc<Store>, parent: NodeId, name: &[u8], value: &[u8]) -> Result<NodeId> {
     let mut staged = stage(store, parent, name, value)?;
-    store.writer.publish(&mut staged, false)?;
+    store.writer.publish(&mut staged, Writer::Closed)?;
     Ok(staged.node())
 }
 

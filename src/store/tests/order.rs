@@ -6,6 +6,7 @@ use super::*;
 use crate::config::{PolicyName, Quota};
 use crate::os::RenameHow;
 use crate::store::Opener;
+use crate::store::Writer;
 
 const ONE: Option<Opener> = Some(Opener(1));
 
@@ -21,7 +22,7 @@ fn with_three_keys(policy: PolicyName) -> Bench {
 fn put_by(bench: &Bench, name: &[u8], value: &[u8], opener: Option<Opener>) {
     let mut staged = stage(bench, default_dir(bench), name, value).unwrap();
     staged.opener = opener;
-    bench.writer.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, Writer::Closed).unwrap();
 }
 
 /// Puts a value by writing a temporary file and renaming it, as many clients do.

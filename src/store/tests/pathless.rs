@@ -5,6 +5,7 @@ use crate::format::record::{Record, XATTR};
 use crate::ledger::Pending;
 use crate::os::{self, RenameHow, XattrMode};
 use crate::scope::{Generation, Mode, Scope};
+use crate::store::Writer;
 
 /// One example of each kind of key that no path can name.
 const PATHLESS: [&[u8]; 14] = [
@@ -210,7 +211,7 @@ fn one_that_is_begun_beside_a_directory_and_ends_without_it_replaces_what_came_t
     let mut staged = stage(&bench, dir, &name, b"by key").unwrap();
     bench.namespace.remove_dir(top, b"a").unwrap();
     put(&bench, b"a", b"by path").unwrap();
-    bench.writer.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, Writer::Closed).unwrap();
     drop(staged);
     assert_eq!(get(&bench, b"a").unwrap(), b"by key");
     assert_eq!((names(&bench).len(), pathless(&bench).len()), (0, 1));
@@ -338,7 +339,7 @@ fn a_removal_takes_them_all() {
         let removal = Pending { scope: scope.clone(), generation: Generation(1), mode };
         bench.remover.remove(&removal).unwrap();
         bench.remover.open_scope(&scope, Generation(1)).unwrap();
-        assert_eq!(bench.writer.publish(&mut begun, false).unwrap_err().kind(), Kind::Stale);
+        assert_eq!(bench.writer.publish(&mut begun, Writer::Closed).unwrap_err().kind(), Kind::Stale);
         drop(begun);
         assert_eq!(bench.tree.attr(id).unwrap().map(|_| ()), None);
         bench.tree.release_references(id, 1);

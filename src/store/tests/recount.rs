@@ -2,6 +2,7 @@
 //! tests simulate that with a truncation.
 
 use super::*;
+use crate::store::Writer;
 
 #[test]
 fn blocks_beyond_the_end_are_counted_until_they_are_freed() {
@@ -10,7 +11,7 @@ fn blocks_beyond_the_end_are_counted_until_they_are_freed() {
         let mut staged = stage(&bench, default_dir(&bench), b"k", &[7; 8192]).unwrap();
         let file = Arc::clone(staged.file());
         os::fallocate(&*file, libc::FALLOC_FL_KEEP_SIZE, 0, 1 << 20).unwrap();
-        bench.writer.publish(&mut staged, false).unwrap();
+        bench.writer.publish(&mut staged, Writer::Closed).unwrap();
         drop(staged);
         if restarts {
             bench.reopen();

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use super::*;
 use crate::format::record::{Record, XATTR};
 use crate::os::{self, XattrMode};
+use crate::store::Writer;
 
 fn fifo(path: &Path) {
     let mode = rustix::fs::Mode::from_raw_mode(0o600);
@@ -270,7 +271,7 @@ fn directories_that_are_taken_away_are_made_again() {
         let mut begun = stage(&bench, dir, b"begun", b"begun").unwrap();
         std::fs::remove_dir_all(if n == 1 { top.clone() } else { top.join("0") }).unwrap();
         assert_eq!(read(&bench, old), None);
-        bench.writer.publish(&mut begun, false).unwrap();
+        bench.writer.publish(&mut begun, Writer::Closed).unwrap();
         assert_eq!(read(&bench, begun.node()).unwrap(), b"begun");
         let new = put_in(&bench, dir, b"new", b"new").unwrap();
         assert_eq!(read(&bench, new).unwrap(), b"new");

@@ -9,6 +9,7 @@ use crate::ledger::Pending;
 use crate::os::RenameHow;
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::Event;
+use crate::store::Writer;
 
 pub(super) fn of_tenant(name: &str, generation: u64) -> Pending {
     Pending { scope: Scope::Tenant(tenant(name)), generation: Generation(generation), mode: Mode::Physical }
@@ -268,7 +269,7 @@ fn what_was_admitted_before_a_removal_is_stale() {
     // A write that began before the removal must fail even if its client says that it expects the new epoch.
     told.expect_epoch(Epoch(1));
     for staged in [&mut staged, &mut moved, &mut told, &mut deep] {
-        assert_eq!(bench.writer.publish(staged, false).unwrap_err().kind(), Kind::Stale);
+        assert_eq!(bench.writer.publish(staged, Writer::Closed).unwrap_err().kind(), Kind::Stale);
         assert_eq!(staged.admitted().unwrap_err().kind(), Kind::Stale);
     }
     assert!(bench.begin_changing_edit(id).unwrap().is_none());
@@ -295,10 +296,10 @@ fn a_conditional_put_is_refused_once_the_scope_has_moved_on() {
     remove(&bench, &of_tenant("a", 2));
     let mut old = stage(&bench, dir, b"k", b"work of epoch 0").unwrap();
     old.expect_epoch(Epoch(0));
-    assert_eq!(bench.writer.publish(&mut old, false).unwrap_err().kind(), Kind::Stale);
+    assert_eq!(bench.writer.publish(&mut old, Writer::Closed).unwrap_err().kind(), Kind::Stale);
     let mut new = stage(&bench, dir, b"k", b"work of epoch 2").unwrap();
     new.expect_epoch(Epoch(2));
-    bench.writer.publish(&mut new, false).unwrap();
+    bench.writer.publish(&mut new, Writer::Closed).unwrap();
     drop(old);
     assert_eq!(of(&bench, "a"), [b"k"]);
 }
@@ -699,7 +700,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
         (entries(), bench.remover.ownership_checksum_set_count(), bench.reporter.status().last_error),
         (3, 0, None)
     );
-    assert_eq!(bench.writer.publish(&mut staged, false).unwrap_err().kind(), Kind::Stale);
+    assert_eq!(bench.writer.publish(&mut staged, Writer::Closed).unwrap_err().kind(), Kind::Stale);
     drop(staged);
     assert_eq!((entries(), bench.records.tenant_epoch_of(open).unwrap().tenant.as_str()), (2, "open"));
     bench.tree.release_references(open, 1);

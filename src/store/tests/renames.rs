@@ -4,6 +4,7 @@ use std::os::unix::fs::FileExt;
 
 use super::*;
 use crate::os::RenameHow;
+use crate::store::Writer;
 
 fn long(first: u8) -> Vec<u8> {
     [&[first], &[b'L'; 2500][..]].concat()
@@ -79,7 +80,7 @@ fn a_value_is_published_where_it_was_listed() {
     let place = bench.tree.readdir_cookie_of(staged.node()).unwrap();
     put(&bench, b"c", b"1").unwrap();
     assert_eq!(bench.tree.readdir_cookie_of(staged.node()).unwrap(), place);
-    bench.writer.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, Writer::Closed).unwrap();
     let names: Vec<_> = listed(&bench, 0).into_iter().map(|(_, name)| name).collect();
     assert_eq!(names, ["a", "b", "c"]);
     assert!(listed(&bench, 0).contains(&(place, "b".to_owned())));

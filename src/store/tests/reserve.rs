@@ -94,7 +94,7 @@ fn reserves_that_cannot_be_kept_are_refused() {
         assert_eq!(e.kind(), Kind::Invalid);
         assert!(e.to_string().contains(says), "{e}");
     };
-    refused(bench.set_tenant_reserve(&u, Some(57 * KIB)), "more than the 262144 bytes of the store's quota");
+    refused(bench.set_tenant_reserve(&u, Some(57 * KIB)), "more than the store's quota of 256 KiB");
     refused(bench.set_tenant_reserve(&u, Some(u64::MAX)), "store's quota");
     refused(bench.tenants.set_quota_bytes(199 * KIB), "store's quota");
     refused(bench.set_tenant_quota(&t, Some(100 * KIB)), "more than the quota of tenant t");

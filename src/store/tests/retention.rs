@@ -7,6 +7,7 @@ use super::*;
 use crate::config::{PolicyName, Quota};
 use crate::os::{SetTime, Timespec};
 use crate::store::SetAttr;
+use crate::store::Writer;
 use crate::store::space::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS;
 
 const HOUR: u64 = 3600;
@@ -127,7 +128,7 @@ fn an_overwrite_keeps_the_retention_if_there_is_room_and_succeeds_if_not() {
         let mut staged = stage(&bench, default_dir(&bench), b"a", value).unwrap();
         staged.overwrites = Some(0);
         staged.inherit_at_publication();
-        bench.writer.publish(&mut staged, false).unwrap();
+        bench.writer.publish(&mut staged, Writer::Closed).unwrap();
         drop(staged);
         assert_eq!((minutes(&bench, b"a"), refusals(&bench)), (left, refused));
         bench.sound();
@@ -180,7 +181,7 @@ fn put_pinned(store: &Arc<Store>, tenant: NodeId, name: &[u8], value: &[u8], own
     let mut staged = store.writer.stage(tenant, name, RecordKind::File, owner)?;
     (&**staged.file()).write_all(value).unwrap();
     staged.pinned = true;
-    store.writer.publish(&mut staged, false).map(|_| staged.node())
+    store.writer.publish(&mut staged, Writer::Closed).map(|_| staged.node())
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::*;
 use crate::config::{PolicyName, Quota};
+use crate::store::Writer;
 use crate::store::counters::Reason;
 
 pub(super) const KIB: u64 = 1024;
@@ -65,7 +66,7 @@ fn pins_leave_room_for_other_tenants() {
         let mut staged = bench.writer.stage(dir, name.as_bytes(), RecordKind::File, owner).unwrap();
         (&**staged.file()).write_all(&VALUE).unwrap();
         staged.pinned = true;
-        bench.writer.publish(&mut staged, false).map(|_| staged.node())
+        bench.writer.publish(&mut staged, Writer::Closed).map(|_| staged.node())
     };
     let tenants =
         ["t", "u"].map(|name| (name, bench.tenants.make_tenant(name.as_bytes(), 0o755, 1502, 1502).unwrap()));
@@ -101,7 +102,7 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
         let mut staged = bench.writer.stage(dir, b"k", RecordKind::File, user).unwrap();
         (&**staged.file()).write_all(&vec![7; bytes]).unwrap();
         staged.pinned = true;
-        bench.writer.publish(&mut staged, false).map(|_| staged.node())
+        bench.writer.publish(&mut staged, Writer::Closed).map(|_| staged.node())
     };
     put_pinned(64 << 10).unwrap();
     assert_eq!(put_pinned(1500 << 10).unwrap_err().kind(), Kind::TenantQuota, "replaced by a larger one");
@@ -456,7 +457,7 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     // If the size check finds the value too large before its publication begins, the value is discarded and the put fails.
     let mut staged = stage(&bench, default_dir(&bench), b"b", &VALUE).unwrap();
     look();
-    assert_eq!(bench.writer.publish(&mut staged, false).unwrap_err().kind(), Kind::NoSpace);
+    assert_eq!(bench.writer.publish(&mut staged, Writer::Closed).unwrap_err().kind(), Kind::NoSpace);
     drop(staged);
     assert_eq!((looks.load(Ordering::Relaxed), names(&bench)), (2, vec!["a".to_owned()]));
     bench.sound();
@@ -488,7 +489,7 @@ fn values_are_emptied_beside_each_other() {
         bench.watch.sample_writes();
     }
     assert_eq!((size(&first), first.is_doomed()), (128 * KIB, true), "its disk is slow");
-    assert_eq!(bench.writer.publish(&mut first, false).unwrap_err().kind(), Kind::NoSpace);
+    assert_eq!(bench.writer.publish(&mut first, Writer::Closed).unwrap_err().kind(), Kind::NoSpace);
     go_on.send(()).unwrap();
     while size(&first) > 0 {
         bench.watch.sample_writes();

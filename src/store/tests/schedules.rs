@@ -12,8 +12,10 @@ use shuttle::thread::{self, JoinHandle};
 use super::*;
 use crate::at_once::run_without_blocking;
 use crate::config::Quota;
+use crate::os::OpenFor;
 use crate::os::{self, RenameHow};
 use crate::scope::{Generation, Mode, Scope};
+use crate::store::Writer;
 use crate::store::base::epoch::fence::Fence;
 use crate::store::record_file::RecordLookup;
 use crate::store::records::open::OpenValue;
@@ -65,7 +67,7 @@ fn when_open<T>(mut run: impl FnMut() -> Result<T>) -> Result<T> {
 fn put_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) -> Option<Epoch> {
     let put = when_open(|| {
         let mut staged = stage(store, dir, name, &VALUE)?;
-        when_open(|| store.writer.publish(&mut staged, false))?;
+        when_open(|| store.writer.publish(&mut staged, Writer::Closed))?;
         Ok(staged.tenant_epoch().epoch)
     });
     match put {
@@ -126,7 +128,7 @@ fn put_beside_removal(store: &Arc<Store>, remove: fn(&Arc<Store>, &Pending), wir
     wire(store);
     let early = beside(store, move |store| {
         let mut early = early;
-        when_open(|| store.writer.publish(&mut early, false)).is_ok()
+        when_open(|| store.writer.publish(&mut early, Writer::Closed)).is_ok()
     });
     let late = beside(store, move |store| {
         let under = put_beside(store, dir, b"late");
@@ -290,7 +292,7 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
     explore_interleavings(500, move || {
         let dir = default_dir(&store);
         let mut staged = stage(&store, dir, b".tmp", &VALUE).unwrap();
-        store.writer.publish(&mut staged, true).unwrap();
+        store.writer.publish(&mut staged, Writer::StillOpen).unwrap();
         let others = [
             beside(&store, move |store| store.writer.end_edit_of_published(&staged).unwrap()),
             beside(&store, move |store| read_beside(store, dir, b"k")),
@@ -300,7 +302,7 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
         others.into_iter().for_each(|other| other.join().unwrap());
         let (tenant_epoch, place) =
             store.records.tenant_epoch_and_record_path(store.records.child(dir, b"k").unwrap()).unwrap();
-        let found = store.records.open_record(&tenant_epoch, &place, false).unwrap();
+        let found = store.records.open_record(&tenant_epoch, &place, OpenFor::Read).unwrap();
         assert!(matches!(&found, RecordLookup::Record(_, _, record) if !record.editing), "{found:?}");
         assert_whole(&store);
         store.namespace.unlink(dir, b"k").unwrap();
@@ -382,7 +384,7 @@ fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
     });
     let put = beside(store, move |store| {
         let mut staged = staged;
-        store.writer.publish(&mut staged, false).map(drop)
+        store.writer.publish(&mut staged, Writer::Closed).map(drop)
     });
     watch.join().unwrap();
     let put = put.join().unwrap();
@@ -447,7 +449,7 @@ fn in_every_order_a_tenant_goes_only_empty() {
         let put = beside(&store, move |store| {
             when_open(|| {
                 let mut staged = stage(store, dir, b"k", &VALUE)?;
-                when_open(|| store.writer.publish(&mut staged, false)).map(drop)
+                when_open(|| store.writer.publish(&mut staged, Writer::Closed)).map(drop)
             })
         });
         let remover = beside(&store, {

@@ -3,6 +3,7 @@
 use super::removal::of_tenant;
 use super::*;
 use crate::error::Error;
+use crate::store::Writer;
 
 #[test]
 fn only_a_refusal_of_space_is_remembered_and_it_loses_no_data() {
@@ -12,7 +13,7 @@ fn only_a_refusal_of_space_is_remembered_and_it_loses_no_data() {
         let mut staged = stage(&bench, default_dir(&bench), b"k", b"value").unwrap();
         staged.state.note_growth_refused(&Error::new(kind, "refused"));
         assert_eq!(staged.has_missed_anything(), is_remembered, "{kind:?}");
-        bench.writer.publish(&mut staged, false).unwrap();
+        bench.writer.publish(&mut staged, Writer::Closed).unwrap();
     }
 }
 

@@ -9,6 +9,7 @@ use super::*;
 use crate::config::limits;
 use crate::os::{self, RenameHow, SetTime, Timespec};
 use crate::store::SetAttr;
+use crate::store::Writer;
 use crate::store::counters::Reason;
 use crate::store::space::lifetimes::ttl;
 
@@ -211,7 +212,7 @@ fn what_is_over_gives_way_and_leaves_nothing_to_its_successor() {
     let id = aged(&bench, b"k", 100);
     bench.attributes.set_ttl(id, Some(10)).unwrap();
     let mut staged = stage(&bench, default_dir(&bench), b"k", b"new").unwrap();
-    assert_eq!(bench.writer.publish(&mut staged, false).unwrap(), Some(id));
+    assert_eq!(bench.writer.publish(&mut staged, Writer::Closed).unwrap(), Some(id));
     assert_eq!(
         (get(&bench, b"k").unwrap(), bench.lifetimes.expiry_deadline(staged.node())),
         (b"new".to_vec(), None)
@@ -230,7 +231,7 @@ fn what_is_over_gives_way_and_leaves_nothing_to_its_successor() {
     // A time to live can be set before the value is published.
     let mut staged = stage(&bench, default_dir(&bench), b"set", b"v").unwrap();
     bench.lifetimes.set_ttl_of_staged_or_unlinked(staged.file(), Some(50)).unwrap();
-    bench.writer.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, Writer::Closed).unwrap();
     assert!(bench.lifetimes.time_until_expiry(staged.node()).unwrap() > Duration::from_secs(40));
     bench.namespace.unlink(default_dir(&bench), b"set").unwrap();
     assert_eq!(bench.index.lock().deadlines.next_due_time(), None);
@@ -323,13 +324,11 @@ fn attached_values_live_for_ever_until_they_are_the_stores() {
     }
     keep(&bench);
     assert!(
-        bench.records.is_in_legacy_directory(id)
-            && bench.tree.attr(id).unwrap().is_some()
-            && read(&bench, id).is_some()
+        bench.records.is_attached(id) && bench.tree.attr(id).unwrap().is_some() && read(&bench, id).is_some()
     );
     assert_eq!((expired(&bench), bench.lifetimes.expiry_deadline(id)), (0, None));
     age(&bench, id, 20);
-    assert!(!bench.records.is_in_legacy_directory(id) && bench.tree.attr(id).unwrap().is_none());
+    assert!(!bench.records.is_attached(id) && bench.tree.attr(id).unwrap().is_none());
     keep(&bench);
     assert_eq!(expired(&bench), 1);
     assert_eq!(bench.records.find_key(&tenant("a"), &key(b"one")).unwrap(), None);

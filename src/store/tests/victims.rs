@@ -6,6 +6,7 @@ use super::room::{KIB, VALUE, with_limits};
 use super::*;
 use crate::config::{EvictOptions, PolicyName, limits};
 use crate::store::Opener;
+use crate::store::Writer;
 use crate::store::base::policy::{
     self, Admission, Heat, Later, Order, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict,
 };
@@ -77,7 +78,7 @@ fn counting(kib: u64, name: PolicyName) -> (Bench, Arc<AtomicUsize>) {
 fn put_by(bench: &Bench, name: &[u8], opener: Option<Opener>) {
     let mut staged = stage(bench, default_dir(bench), name, b"value").unwrap();
     staged.opener = opener;
-    bench.writer.publish(&mut staged, false).unwrap();
+    bench.writer.publish(&mut staged, Writer::Closed).unwrap();
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use super::*;
 use crate::config::{Checksum, limits};
 use crate::step::at_calls;
+use crate::store::Writer;
 
 /// A store without background threads, so that only the test checks the disk.
 pub(super) struct Quiet(pub(super) Bench);
@@ -105,7 +106,7 @@ fn a_failed_disk_defers_no_publication_so_that_the_close_reports_the_error() {
     failing("syncfs", || bench.horizon.sync_filesystem_and_save_time()).unwrap_err();
     bench.quotas.sample_disk(0).unwrap();
     assert!(!bench.writer.reserve_for_deferred_publication(&mut after, &attr).unwrap());
-    assert_eq!(bench.writer.publish(&mut after, false).unwrap_err().errno(), libc::EIO);
+    assert_eq!(bench.writer.publish(&mut after, Writer::Closed).unwrap_err().errno(), libc::EIO);
 }
 
 #[test]

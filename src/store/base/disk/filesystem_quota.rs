@@ -1,4 +1,4 @@
-//! Detects a quota that the store's filesystem enforces. `space/filesystem_quota.rs` evicts when that quota is reached.
+//! Detects a quota that the store's filesystem enforces. `allocator/filesystem_quota.rs` evicts when that quota is reached.
 
 use super::Disk;
 use crate::os;

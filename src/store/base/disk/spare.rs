@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use crate::error::Result;
 use crate::format::layout;
+use crate::os::OpenFor;
 use crate::os::{self, Dir};
 use crate::sync::Mutex;
 
@@ -45,7 +46,7 @@ impl SpareDiskBlocks {
         if !os::needs_spare_blocks(root) && !is_ext4 {
             return Ok(SpareDiskBlocks::default());
         }
-        let file = match root.open_file(layout::RESERVED_BLOCKS_FILE, true)? {
+        let file = match root.open_file(layout::RESERVED_BLOCKS_FILE, OpenFor::ReadWrite)? {
             Some(file) => file,
             None => match root.create_file(layout::RESERVED_BLOCKS_FILE, 0o600) {
                 Err(e) if e.is_full_disk() => return Ok(SpareDiskBlocks::default()),

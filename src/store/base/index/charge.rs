@@ -79,7 +79,7 @@ impl Index {
             let count = self.keys_with_bytes.entry(tenant).or_default();
             *count = *count + u64::from(new > 0) - u64::from(old > 0);
         }
-        if self.is_served_from_legacy_dir(id) {
+        if self.is_attached(id) {
             self.attached.served.bytes = self.attached.served.bytes - old + new;
         }
         self.nodes[id.slot() as usize].blocks = blocks;

@@ -98,7 +98,7 @@ impl Deadlines {
 impl Index {
     fn compute_expiry_deadline(&self, id: NodeId, life: KeyExpiryData) -> Option<Timespec> {
         let node = self.linked(id).ok().filter(|node| node.dir.is_none() && !node.pinned)?;
-        if self.is_served_from_legacy_dir(id) {
+        if self.is_attached(id) {
             return None;
         }
         let tenant = self.tenants.get(node.tenant.index());

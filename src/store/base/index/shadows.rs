@@ -58,8 +58,19 @@ impl AttachedLegacyDirUsage {
 }
 
 impl Index {
+    /// The charged usage on the store's own disk.
+    pub(in crate::store) fn charged_on_disk(&self) -> Usage {
+        let all = self.charged();
+        let elsewhere =
+            if self.attached.is_on_other_filesystem { self.attached.served } else { Usage::default() };
+        Usage {
+            bytes: all.bytes.saturating_sub(elsewhere.bytes),
+            keys: all.keys.saturating_sub(elsewhere.keys),
+        }
+    }
+
     /// Whether a linked value is served from a file of the attached legacy directory, and not from a record.
-    pub(in crate::store) fn is_served_from_legacy_dir(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn is_attached(&self, id: NodeId) -> bool {
         self.linked(id).is_ok_and(|n| n.content.source == Source::Attached)
     }
 
@@ -74,7 +85,7 @@ impl Index {
     /// Marks a newly linked value as served from the attached directory.
     pub(in crate::store) fn mark_served_from_legacy_dir(&mut self, id: NodeId) -> Result<()> {
         let bytes = self.linked(id)?.bytes();
-        if !self.is_served_from_legacy_dir(id) {
+        if !self.is_attached(id) {
             self.get_mut(id)?.content.source = Source::Attached;
             self.attached.served.add(Usage { bytes, keys: 1 });
         }
@@ -84,7 +95,7 @@ impl Index {
     /// Marks a linked value as no longer served from the attached directory. Returns whether it was.
     pub(in crate::store) fn unmark_served_from_legacy_dir(&mut self, id: NodeId) -> Result<bool> {
         let bytes = self.linked(id)?.bytes();
-        let was = self.is_served_from_legacy_dir(id);
+        let was = self.is_attached(id);
         if was {
             self.get_mut(id)?.content.source = Source::Record;
             self.attached.served.subtract(Usage { bytes, keys: 1 });
@@ -156,7 +167,7 @@ impl Index {
     }
 
     /// Returns whether a node's legacy copy is being replaced by a record.
-    pub(in crate::store) fn is_in_legacy_replacement(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn is_being_replaced(&self, id: NodeId) -> bool {
         self.attached.transactions.contains(&id)
     }
 }

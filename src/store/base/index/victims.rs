@@ -201,7 +201,7 @@ impl Index {
             }
             let goes = !index.is_written_or_protected(id)
                 && !is_excluded(index, node, id)
-                && !index.is_in_legacy_replacement(id);
+                && !index.is_being_replaced(id);
             if goes { VictimVerdict::Goes } else { VictimVerdict::Stays }
         };
         let may_go = |index: &Index, slot| judge(index, slot) == VictimVerdict::Goes;

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::ledger::Database;
+use crate::os::OpenFor;
 use crate::os::{self, Dir, RenameHow};
 
 pub(super) fn missing_ledger_error(path: &Path) -> Error {
@@ -29,7 +30,7 @@ pub(super) fn missing_ledger_error(path: &Path) -> Error {
 
 /// Opens a store's ledger, or creates one for a new store. An existing file must have passed `summarise_without_copy`.
 pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<Arc<Database>> {
-    match root.open_file(layout::LEDGER, false)? {
+    match root.open_file(layout::LEDGER, OpenFor::Read)? {
         Some(found) => disable_copy_on_write(root, &found),
         None if root.stat(layout::DATA)?.is_some() => return Err(missing_ledger_error(path)),
         None => {
@@ -42,7 +43,7 @@ pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<A
     let shown = path.join(layout::LEDGER);
     let opened = Database::open_already_checked(&path.join(layout::LEDGER), storage_id, move || {
         let gone = || Error::new(Kind::Corrupt, format!("{} is gone", shown.display()));
-        beside.open_file(layout::LEDGER, true)?.ok_or_else(gone)
+        beside.open_file(layout::LEDGER, OpenFor::ReadWrite)?.ok_or_else(gone)
     });
     opened.map_err(|e| {
         if !e.is_full_disk() {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 
 use crate::error::{Error, Result};
+use crate::os::OpenFor;
 use crate::os::{self, Dir, RenameHow};
 
 /// Writes to the file are buffered up to this size.
@@ -13,7 +14,7 @@ const BYTES_BETWEEN_SYNCS: usize = 256 << 20;
 
 /// Reads a small file; `None` if it is missing. `shown` is the file's name in the message of a read error.
 pub(in crate::store) fn read_root_file(root: &Dir, name: &str, shown: &str) -> Result<Option<Vec<u8>>> {
-    let Some(mut file) = root.open_file(name, false)? else { return Ok(None) };
+    let Some(mut file) = root.open_file(name, OpenFor::Read)? else { return Ok(None) };
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).map_err(|e| Error::os(format!("cannot read {shown}"), e))?;
     Ok(Some(bytes))

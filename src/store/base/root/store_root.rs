@@ -21,6 +21,7 @@ use crate::format::layout::{self, Shards};
 use crate::format::superblock::Superblock;
 use crate::key::{Epoch, Tenant};
 use crate::ledger::{self, Applied, Database, Ledger, LocalLedger, StorageFile};
+use crate::os::OpenFor;
 use crate::os::{self, Dir, EntryType, RenameHow, XattrMode};
 use crate::printable::shell_word;
 use crate::scope::{Generation, Scope};
@@ -230,7 +231,7 @@ fn check_ledger_against_data(
     storage_id: Uuid,
     check_removals: fn(&Dir, &Applied) -> Result<()>,
 ) -> Result<()> {
-    let Some(file) = root.open_file(layout::LEDGER, false)? else { return Ok(()) };
+    let Some(file) = root.open_file(layout::LEDGER, OpenFor::Read)? else { return Ok(()) };
     let known = ledger::summarise_without_copy(&path.join(layout::LEDGER), storage_id, file)?;
     match root.open_dir_if_any(layout::DATA)? {
         Some(data) => check_removals(&data, &known.removed),
@@ -314,7 +315,7 @@ impl FsckLockedStore {
             Err(e) if e.errno() == libc::EROFS => {
                 // The filesystem is read-only here, but a daemon may be using the store through another, writable
                 // mount. So still take the lock, on a read-only descriptor.
-                let file = dir.open_file(layout::LOCK, false)?;
+                let file = dir.open_file(layout::LOCK, OpenFor::Read)?;
                 file.iter().try_for_each(|file| lock_or_report_holder_pid(file, &path))?;
                 (file, true)
             }
@@ -341,7 +342,7 @@ impl FsckLockedStore {
                 Ok(AppliedAndPendingRemovals::default())
             };
         }
-        let file = self.dir.open_file(layout::LEDGER, false)?;
+        let file = self.dir.open_file(layout::LEDGER, OpenFor::Read)?;
         let mut file = file.ok_or_else(|| Error::new(Kind::Corrupt, "the ledger is gone"))?;
         let mut copy = os::memory_file("fencefs-ledger")?;
         std::io::copy(&mut file, &mut copy).map_err(|e| Error::os("cannot read the ledger", e))?;
@@ -363,11 +364,13 @@ impl FsckLockedStore {
 }
 
 fn take_lock(root: &Dir, path: &Path) -> Result<std::fs::File> {
-    let file = match root.open_file(layout::LOCK, true)? {
+    let file = match root.open_file(layout::LOCK, OpenFor::ReadWrite)? {
         Some(file) => file,
         None => match root.create_file(layout::LOCK, 0o600) {
             Ok(file) => file,
-            Err(e) if e.kind() == Kind::Exists => root.open_file(layout::LOCK, true)?.ok_or(e)?,
+            Err(e) if e.kind() == Kind::Exists => {
+                root.open_file(layout::LOCK, OpenFor::ReadWrite)?.ok_or(e)?
+            }
             Err(e) => return Err(e),
         },
     };
@@ -480,7 +483,7 @@ fn require_store_or_empty_directory(root: &Dir, path: &Path) -> Result<()> {
 
 /// Returns whether the lock file looks like a daemon's: it holds a pid or nothing.
 fn looks_like_daemon_lock_file(root: &Dir) -> Result<bool> {
-    let Some(file) = root.open_file(layout::LOCK, false)? else { return Ok(false) };
+    let Some(file) = root.open_file(layout::LOCK, OpenFor::Read)? else { return Ok(false) };
     let mut text = Vec::new();
     std::io::Read::read_to_end(&mut std::io::Read::take(&file, 64), &mut text)
         .map_err(|e| Error::os("cannot read the lock file", e))?;
@@ -505,7 +508,7 @@ fn parse_superblock(text: &str, path: &Path) -> Result<Superblock> {
 }
 
 fn read_superblock(root: &Dir, path: &Path) -> Result<Option<String>> {
-    let Some(file) = root.open_file(layout::SUPERBLOCK, false)? else { return Ok(None) };
+    let Some(file) = root.open_file(layout::SUPERBLOCK, OpenFor::Read)? else { return Ok(None) };
     let text = std::io::read_to_string(file)
         .map_err(|e| Error::os(format!("cannot read {}/{}", path.display(), layout::SUPERBLOCK), e))?;
     Ok(Some(text))

@@ -13,6 +13,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::renamed_directory::{DirectoryRename, Target};
 use crate::key::{Key, RecordKind};
 use crate::os::Timespec;
+use crate::store::Writer;
 use crate::store::base::disk::AppliedDiskChange;
 use crate::store::base::disk::owner::Owner;
 use crate::store::base::epoch::relocation::DirectoryRenamePlan;
@@ -34,7 +35,7 @@ impl NamespaceEditor {
         let has_parents_group = self.base.index.lock().dir(parent)?.attr.gid == owner.gid;
         self.records.note_denied_bits(parent, denied_by(owner.mode, has_parents_group))?;
         let mut staged = self.writer.stage(parent, name, RecordKind::Directory, owner)?;
-        self.writer.publish(&mut staged, false)?;
+        self.writer.publish(&mut staged, Writer::Closed)?;
         Ok(staged.node())
     }
 
@@ -47,11 +48,11 @@ impl NamespaceEditor {
             .records
             .child(parent, name)
             .ok_or_else(|| Error::new(Kind::NotFound, "no such directory"))?;
-        self.records.flush_legacy_bucket_deletions()?;
+        self.records.flush_deletions()?;
         let went = self.records.remove_dir_if(id, |index| index.child(parent, name) == Some(id))?;
         // Finish the deferred deletions from Mooncake's files again: the directory's last key may have been evicted since.
         if went {
-            self.records.flush_legacy_bucket_deletions()
+            self.records.flush_deletions()
         } else {
             Err(Error::new(Kind::NotFound, "no such directory any more"))
         }
@@ -118,7 +119,7 @@ impl NamespaceEditor {
         if let Some(other) = exchanged {
             self.add_subtree_to_rename_plan(tenant_epoch, &mut plan, other, to, from)?;
         }
-        self.records.flush_legacy_bucket_deletions()?;
+        self.records.flush_deletions()?;
         // Reserve a block for each record whose key gets longer, since its metadata may no longer fit in the inode. The
         // reservation need not outlive this function: once the rename is under way, `Index::bytes_against_tenant_quota`
         // counts these blocks.
@@ -159,7 +160,7 @@ impl NamespaceEditor {
                 return Err(Error::new(Kind::NameTooLong, why));
             }
             // Delete any older copy of the key in the attached Mooncake directory, or it would reappear under the old name.
-            self.records.delete_legacy_copy_before_change(tenant_epoch, &key)?;
+            self.records.delete_shadow(tenant_epoch, &key)?;
             plan.add_record_and_get_final_key(&tenant_epoch.tenant, key, kind);
             Ok(())
         })

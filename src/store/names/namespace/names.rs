@@ -5,6 +5,7 @@ use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
 use crate::os::Timespec;
+use crate::store::Writer;
 use crate::store::base::disk::owner::Owner;
 use crate::store::base::index::NodeId;
 use crate::store::record_file::key_not_found_error;
@@ -24,7 +25,7 @@ impl NamespaceEditor {
         let mut staged = self.writer.stage(parent, name, RecordKind::Symlink, owner)?;
         let written = std::io::Write::write_all(&mut &**staged.file(), target);
         written.map_err(|e| Error::os("cannot write a symbolic link", e))?;
-        self.writer.publish(&mut staged, false)?;
+        self.writer.publish(&mut staged, Writer::Closed)?;
         Ok(staged.node())
     }
 
@@ -45,7 +46,7 @@ impl NamespaceEditor {
         }
         step!("unlink.record");
         self.base.disk.health().list_key_as_superseded(&tenant_epoch.tenant, &place.key)?;
-        let deleted = self.records.delete_legacy_copy_and_record(&locked)?;
+        let deleted = self.records.delete_all_copies(&locked)?;
         self.base.index.lock().unlink(id, Timespec::now())?;
         self.base.sizing.record_unlink(locked.place.name);
         deleted.outcome?;

@@ -1,4 +1,4 @@
-//! Renames and exchanges keys. `directories.rs` and `moving/relocation.rs` have the further steps for a directory.
+//! Renames and exchanges keys. `directories.rs` and `mover/relocation.rs` have the further steps for a directory.
 //!
 //! `NamespaceEditor::rename` lists the steps. A rename holds removals off, and takes one lock for both keys. It
 //! writes both keys into the record's metadata (the old one as `origin`), then renames the file and relinks the node. So
@@ -14,6 +14,7 @@ use crate::at_once::require_blocking_allowed;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
+use crate::os::OpenFor;
 use crate::os::{self, RenameHow, Timespec};
 use crate::store::base::disk::AppliedDiskChange;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
@@ -223,7 +224,7 @@ impl NamespaceEditor {
             self.mover
                 .mooncake_values_in_subtree(top)?
                 .into_iter()
-                .try_for_each(|id| self.mover.copy_mooncake_value_into_store(id))
+                .try_for_each(|id| self.mover.ensure_record(id))
         };
         rename.exchange_partner().into_iter().chain([rename.id]).try_for_each(migrate_subtree)
     }
@@ -311,7 +312,7 @@ impl NamespaceEditor {
             tenant_epoch.number,
             (u64::from(grows) * GRANT_BLOCK_BYTES).saturating_sub(freed),
         )?;
-        self.records.delete_legacy_copy_before_change(tenant_epoch, &old.key)?;
+        self.records.delete_shadow(tenant_epoch, &old.key)?;
         // Errors that occur after the file has moved come back in `delete_error` and `synced`, and are returned
         // only after the index is updated.
         let change = rename.key_change();
@@ -349,7 +350,7 @@ impl NamespaceEditor {
         self.records.invalidate_replaced_in_other_dir(replaced, to.dir);
         self.base.counters.renames.fetch_add(1, Ordering::Relaxed);
         synced?;
-        self.records.delete_legacy_copy_or_retry_later(tenant_epoch, &new.key);
+        self.records.delete_shadow_or_retry_later(tenant_epoch, &new.key);
         Ok(replaced)
     }
 
@@ -361,7 +362,7 @@ impl NamespaceEditor {
         b_id: NodeId,
     ) -> Result<ExchangedRecordFiles> {
         let &ResolvedRename { ref tenant_epoch, id: a_id, old: ref a, .. } = rename;
-        let open = |place: &RecordPath| match self.records.open_record(tenant_epoch, place, false)? {
+        let open = |place: &RecordPath| match self.records.open_record(tenant_epoch, place, OpenFor::Read)? {
             RecordLookup::Record(file, attr, record) => Ok((file, attr, record)),
             _ => Err(key_not_found_error(&place.key)),
         };

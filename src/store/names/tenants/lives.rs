@@ -260,7 +260,7 @@ impl TenantEditor {
         if must_sync {
             crate::at_once::require_blocking_allowed("a sync")?;
         }
-        self.records.flush_legacy_bucket_deletions()?;
+        self.records.flush_deletions()?;
         self.remove_empty_tenant_dirs(tenant_epoch)?;
         if must_sync {
             self.base.disk.tenants_dir().sync()?;

@@ -27,7 +27,7 @@ impl TenantEditor {
         self.check_tenant_limits(tenant, limits)?;
         if limits.evict == TenantEviction::Never {
             // An evicted value that is still in a Mooncake file would come back at a start, beyond the quota.
-            self.records.flush_legacy_bucket_deletions()?;
+            self.records.flush_deletions()?;
         }
         // On a full disk, retry with the spare blocks: lowering a quota is a way to free space, so it must work there.
         self.base.disk.spare_blocks().release_and_retry_if_disk_full(|| {

@@ -47,7 +47,7 @@ impl DiskCheck {
     }
 
     fn mark_synced_if_born_after(&self, id: NodeId, now: Timespec) -> Result<()> {
-        if self.records.is_in_legacy_directory(id) || self.tree.is_hidden_by_removal(id) {
+        if self.records.is_attached(id) || self.tree.is_hidden_by_removal(id) {
             return Ok(());
         }
         self.attributes.change_value_record_under_lock(

@@ -35,6 +35,7 @@ use super::DiskCheck;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
+use crate::os::OpenFor;
 use crate::os::{self, SetTime};
 use crate::store::Event;
 use crate::store::base::disk::health::{DiskStatus, write_and_sync_probe_block};
@@ -164,7 +165,7 @@ impl DiskCheck {
         for name in [layout::SUPERBLOCK, layout::LEDGER, layout::LOCK, layout::ATTACHED] {
             let renew = |file| os::set_times(file, SetTime::Now, SetTime::Now);
             if let Err(e) =
-                self.base.root.dir.open_file(name, false).and_then(|file| file.map(renew).transpose())
+                self.base.root.dir.open_file(name, OpenFor::Read).and_then(|file| file.map(renew).transpose())
             {
                 log::debug!("cannot renew the times of {name}: {e}");
             }

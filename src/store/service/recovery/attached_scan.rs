@@ -12,6 +12,7 @@ use crate::format::legacy::Pack;
 use crate::key::TenantNumber;
 use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
+use crate::os::OpenFor;
 use crate::store::base::disk::ended::ATTACHED_INODE;
 use crate::store::base::disk::owner::Owner;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
@@ -162,7 +163,7 @@ impl Recovery {
     fn has_value_record_on_disk(&self, tenant_epoch: &TenantEpoch, key: &Key) -> Result<bool> {
         for kind in [RecordKind::File, RecordKind::Symlink] {
             let place = RecordPath::new(tenant_epoch, key.clone(), kind);
-            if matches!(self.records.open_record(tenant_epoch, &place, false)?, InStore::Record(..)) {
+            if matches!(self.records.open_record(tenant_epoch, &place, OpenFor::Read)?, InStore::Record(..)) {
                 return Ok(true);
             }
         }

@@ -21,6 +21,7 @@ use crate::format::layout;
 use crate::key::TenantNumber;
 use crate::ledger::Applied;
 use crate::long_step::{LongStep, LongStepKind};
+use crate::os::OpenFor;
 use crate::os::{self, Dir, FileHandle, Timespec, XattrMode};
 use crate::scope::Scope;
 use crate::store::base::index::bulk::{BulkLoad, ConsecutiveNodeGroup, ParentDirAndTenant, SavedNode};
@@ -89,7 +90,7 @@ pub(in crate::store) fn take_clean_stop_mark(data: &Dir) -> Result<Option<CleanS
 /// been opened since that stop, or if the checkpoint is unreadable.
 pub(super) fn record_count_at_last_stop(root: &Dir, data: &Dir, storage_id: Uuid) -> Option<u64> {
     let mark = CleanStopMark::decode(&os::xattr_get(data, CLEAN_STOP_MARK_XATTR, 64).ok()??)?;
-    let file = root.open_file(layout::CHECKPOINT, false).ok()??;
+    let file = root.open_file(layout::CHECKPOINT, OpenFor::Read).ok()??;
     let (head, records) = count_records(&file).ok()?;
     (head.storage_id == storage_id && mark.stop == head.stop).then_some(records)
 }
@@ -193,7 +194,7 @@ impl Recovery {
         left: &mut Option<u64>,
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Option<CheckpointLoadSummary>> {
-        let file = self.base.root.dir.open_file(layout::CHECKPOINT, false)?;
+        let file = self.base.root.dir.open_file(layout::CHECKPOINT, OpenFor::Read)?;
         let file = file.ok_or_else(|| unusable_checkpoint_error("it is missing"))?;
         let reader = reader_of(&file)?;
         if reader.preface.head != self.checkpoint_header(stop) {

@@ -3,6 +3,7 @@
 use super::Recovery;
 use crate::error::Result;
 use crate::format::layout::{CLOSED_SUFFIX, is_closed_or_held};
+use crate::os::OpenFor;
 use crate::os::{self, RenameHow};
 use crate::store::base::disk::record_attribute::record_of;
 use crate::store::record_file::RecordPath;
@@ -16,7 +17,7 @@ impl Recovery {
             return Ok(());
         }
         stall!("recover.closed");
-        let Some(file) = self.base.disk.staging().open_file(name, false)? else { return Ok(()) };
+        let Some(file) = self.base.disk.staging().open_file(name, OpenFor::Read)? else { return Ok(()) };
         let Some(record) = record_of(&file) else { return Ok(()) };
         let current = self.records.tenant_epoch(&record.tenant).ok();
         let Some(tenant_epoch) = current.filter(|current| current.epoch == record.epoch) else {

@@ -6,6 +6,7 @@ use super::Recovery;
 use crate::error::Result;
 use crate::format::layout;
 use crate::key::{Epoch, Tenant};
+use crate::os::OpenFor;
 use crate::scope::Scope;
 use crate::store::base::epoch::evidence::{self, take_first_bytes};
 use crate::store::base::root::root_file::write_root_file;
@@ -48,7 +49,7 @@ impl Recovery {
     pub(in crate::store) fn load_ownership_checksums(&self) {
         let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         tenant_epochs.iter().for_each(|tenant_epoch| tenant_epoch.known.mark_unverified());
-        let Ok(Some(file)) = self.base.root.dir.open_file(layout::PROVEN, false) else { return };
+        let Ok(Some(file)) = self.base.root.dir.open_file(layout::PROVEN, OpenFor::Read) else { return };
         let mut bytes = Vec::new();
         let read = std::io::Read::read_to_end(&mut &file, &mut bytes);
         let Some(mut found) = read.ok().and_then(|_| decode(&bytes)) else {

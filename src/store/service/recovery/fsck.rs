@@ -18,6 +18,7 @@ use crate::format::layout::{self, Shards};
 use crate::format::record::{self, Record};
 use crate::format::renamed_directory;
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
+use crate::os::OpenFor;
 use crate::os::{self, Attr, Dir, DirEntry, EntryType, RenameHow, Timespec, XattrMode};
 use crate::scope::Generation;
 use crate::store::base::disk::checksum::read_sum;
@@ -356,8 +357,11 @@ impl FsckRun<'_> {
         for entry in dir.entries()? {
             self.quarantined.fetch_add(1, Ordering::Relaxed);
             let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
-            let file =
-                dir.open_file(&entry.name, false).ok().flatten().filter(|_| entry.kind == EntryType::File);
+            let file = dir
+                .open_file(&entry.name, OpenFor::Read)
+                .ok()
+                .flatten()
+                .filter(|_| entry.kind == EntryType::File);
             let record = file.as_ref().and_then(record_of);
             let (tenant, key) = record.map(|r| (r.tenant, r.key)).unzip();
             let finding = FsckFinding::new(FsckIssue::Quarantined, path, "it was quarantined earlier");
@@ -693,7 +697,7 @@ impl Visitor for RecordCheckVisitor<'_> {
         if let Some(digest) = Digest::parse(name).filter(here)
             && attr.is_some_and(|a| a.is_file())
         {
-            let record = match dir.open_file(name, false) {
+            let record = match dir.open_file(name, OpenFor::Read) {
                 Ok(file) => file.as_ref().and_then(record_of),
                 Err(e) if is_obstructed_path_error(&e) => None,
                 Err(e) => return Err(e),

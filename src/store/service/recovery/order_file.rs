@@ -13,6 +13,7 @@ use crate::format::layout;
 use crate::key::Digest;
 use crate::long_step::{LongStep, LongStepKind};
 use crate::os::Dir;
+use crate::os::OpenFor;
 use crate::store::base::index::{Index, NodeId};
 use crate::store::base::policy::Heat;
 use crate::store::base::root::root_file::RootFileReplacement;
@@ -132,7 +133,7 @@ impl Index {
 impl Recovery {
     /// Reads the saved eviction order. It is empty if the file is missing or unreadable.
     pub(in crate::store) fn read_saved_eviction_order(&self) -> SavedEvictionOrder {
-        let Ok(Some(file)) = self.base.root.dir.open_file(layout::ORDER, false) else {
+        let Ok(Some(file)) = self.base.root.dir.open_file(layout::ORDER, OpenFor::Read) else {
             return SavedEvictionOrder::default();
         };
         SavedEvictionOrder::read(BufReader::new(file)).unwrap_or_else(|| {

@@ -20,6 +20,7 @@ use crate::format::layout;
 use crate::format::record::{self, Record};
 use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
+use crate::os::OpenFor;
 use crate::os::{self, Attr, Dir, DirEntry, EntryType, Timespec};
 use crate::store::base::epoch::evidence::ShardChangeAndListingTimes;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
@@ -269,7 +270,7 @@ impl RecoveryScanner<'_> {
         batch: &mut ScannedRecordBatch,
     ) -> Result<()> {
         step!("recover.open");
-        let file = match dir.open_file(name, false) {
+        let file = match dir.open_file(name, OpenFor::Read) {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(()),
             Err(e) if is_obstructed_path_error(&e) => {
@@ -289,7 +290,7 @@ impl RecoveryScanner<'_> {
         let mut judged = judge(file, tenant_epoch, digest)?;
         if !may_be_torn
             && matches!(judged.0, RecordLookup::Invalid(LENGTH_MISMATCH_REASON))
-            && let Some(file) = dir.open_file(name, false)?
+            && let Some(file) = dir.open_file(name, OpenFor::Read)?
         {
             self.recovery.mark_edited_after_power_loss(&file, is_plain)?;
             judged = judge(file, tenant_epoch, digest)?;
@@ -433,7 +434,7 @@ impl RecoveryScanner<'_> {
 
 /// Returns whether the file `name` exists and lacks the record attribute.
 fn lacks_record_xattr(dir: &Dir, name: &[u8]) -> Result<bool> {
-    dir.open_file(name, false)?.map_or(Ok(false), |file| copied::lacks_record_xattr(&file))
+    dir.open_file(name, OpenFor::Read)?.map_or(Ok(false), |file| copied::lacks_record_xattr(&file))
 }
 
 /// Calls `remove` to delete a shard directory that holds no records. If foreign files keep the directory from being

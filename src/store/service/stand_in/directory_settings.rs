@@ -11,6 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::RecordKind;
 use crate::os::{self, Dir, SetTime, XattrMode};
+use crate::store::Writer;
 use crate::store::base::disk::owner::Owner;
 use crate::store::base::index::{DirAttr, NodeId, ROOT};
 use crate::store::names::tenants::tenant_limits::TenantLimits;
@@ -179,7 +180,7 @@ impl StandInTransfer {
         }
         let mut staged = self.writer.stage(parent, name, RecordKind::Directory, directory.owner())?;
         self.write_acls(staged.file(), &directory.attributes)?;
-        self.writer.publish(&mut staged, false)?;
+        self.writer.publish(&mut staged, Writer::Closed)?;
         Ok(staged.node())
     }
 

@@ -62,8 +62,7 @@ impl StandInTransfer {
     fn refuse_return_of_kept_values(&self) -> Result<()> {
         let values =
             self.base.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none());
-        let mut kept =
-            values.filter(|id| self.records.is_kept(*id) && !self.records.is_in_legacy_directory(*id));
+        let mut kept = values.filter(|id| self.records.is_kept(*id) && !self.records.is_attached(*id));
         if kept.all(|id| self.tree.does_tenant_refuse_changes(id)) {
             return Ok(());
         }
@@ -100,7 +99,7 @@ impl Dropper<'_> {
     fn drop_what_another_store_has_replaced(&mut self, last: &Outline) -> Result<()> {
         let store = self.store;
         // An attached directory has served beside the other store too.
-        let directories = self.drop_all_values(|id| !store.records.is_in_legacy_directory(id))?;
+        let directories = self.drop_all_values(|id| !store.records.is_attached(id))?;
         let Some(stand_in) = self.stand_in.filter(|_| last.descends_from(&store.base.root)) else {
             return Ok(());
         };

@@ -10,6 +10,7 @@ use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::{self, Applied, Baseline, Ledger, LedgerSummary, LocalLedger};
 use crate::os::Dir;
+use crate::os::OpenFor;
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::removal::deleted_tenants::MinimumEpochAuthority;
 use crate::store::{Removal, StoreRoot};
@@ -94,7 +95,7 @@ impl StoreRoot {
             if !store.join(layout::DATA).join(layout::TENANTS).exists() {
                 return Ok(LedgerSummary::default());
             }
-            let Some(file) = Dir::open_root(store)?.open_file(layout::LEDGER, false)? else {
+            let Some(file) = Dir::open_root(store)?.open_file(layout::LEDGER, OpenFor::Read)? else {
                 return Ok(LedgerSummary::default());
             };
             ledger::look(&store.join(layout::LEDGER), StoreRoot::look(store)?, &file)

@@ -9,6 +9,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::record;
 use crate::key::{Epoch, Key, RecordKind, Tenant};
 use crate::os::{self, Attr, SetTime, XattrMode};
+use crate::store::Writer;
 use crate::store::base::disk::owner::Owner;
 use crate::store::base::disk::superseded::{KeysByTenant, StoreBeingOpened};
 use crate::store::base::disk::user_attributes::STAGED_OPEN_FOR_READING_XATTR;
@@ -124,7 +125,7 @@ impl StandInTransfer {
             self.lifetimes.set_ttl_of_staged_or_unlinked(file, Some(seconds))?;
         }
         os::set_times(file, SetTime::At(attr.atime), SetTime::At(attr.mtime))?;
-        self.writer.publish(&mut staged, false).map(drop)
+        self.writer.publish(&mut staged, Writer::Closed).map(drop)
     }
 }
 

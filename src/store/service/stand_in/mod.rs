@@ -1,7 +1,7 @@
 //! A *stand-in* is a temporary fallback store that serves while the real store is being opened, or its drive is missing.
 //!
 //! Inference engines do not start unless they can make directories and write small settings files. A stand-in keeps those
-//! in memory, and refuses anything as large as a value (`metering/verdict.rs`). See also `control/stand_in.rs`.
+//! in memory, and refuses anything as large as a value (`meter/verdict.rs`). See also `control/stand_in.rs`.
 //!
 //! `StandInTransfer` owns the names that a stand-in has reported as absent. It also reads the other store through that
 //! store's `StandInTransfer`.

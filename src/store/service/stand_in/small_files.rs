@@ -10,6 +10,7 @@ use super::files::MAX_FILES_COPIED_FROM_STAND_IN;
 use crate::error::Result;
 use crate::format::layout;
 use crate::key::{Digest, Key, RecordKind, Tenant, is_temporary_name};
+use crate::os::OpenFor;
 use crate::os::{self, Dir};
 use crate::store::base::disk::checksum::read_sum;
 use crate::store::base::disk::horizon::is_whole_before_recovery;
@@ -82,7 +83,7 @@ fn has_closed_value(data: &Dir, tenant: &Tenant, key: &Key) -> Result<bool> {
     let staging = data.open_dir(layout::STAGING)?;
     for entry in staging.entries()? {
         if layout::is_closed_or_held(&entry.name)
-            && let Some(file) = staging.open_file(&entry.name, false)?
+            && let Some(file) = staging.open_file(&entry.name, OpenFor::Read)?
             && record_of(&file).is_some_and(|record| record.tenant == *tenant && record.key == *key)
         {
             return Ok(true);

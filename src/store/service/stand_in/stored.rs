@@ -12,6 +12,7 @@ use crate::format::layout::{self, Shards};
 use crate::format::record::Record;
 use crate::format::renamed_directory;
 use crate::key::{Digest, Key, RecordKind};
+use crate::os::OpenFor;
 use crate::os::access::{Credentials, Guard};
 use crate::os::{self, Dir};
 use crate::store::base::disk::record_attribute::read_record_attribute;
@@ -147,7 +148,7 @@ impl StandInTransfer {
     ) -> Result<Option<File>> {
         let Some((epoch, shards)) = self.open_real_store_epoch_dir(dir)? else { return Ok(None) };
         let digest = Digest::of(&self.records.tenant_epoch_of(dir)?.tenant, key.as_bytes(), kind);
-        epoch.open_file(format!("{}/{digest}", shards.path(digest)), false)
+        epoch.open_file(format!("{}/{digest}", shards.path(digest)), OpenFor::Read)
     }
 
     /// Opens the real store's epoch directory for a node's tenant, and returns it with its shard layout.

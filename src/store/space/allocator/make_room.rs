@@ -1,4 +1,4 @@
-//! Makes room for a put, by the steps that `eviction/admission.rs` decides on.
+//! Makes room for a put, by the steps that `evictor/admission.rs` decides on.
 
 use super::SpaceAllocator;
 use super::queued::PutQueueEntry;

@@ -1,10 +1,10 @@
-//! Decides the next step of a put that needs room. `space/make_room.rs` gathers the facts, and acts.
+//! Decides the next step of a put that needs room. `allocator/make_room.rs` gathers the facts, and acts.
 //!
 //! - A put that cannot fit beside the unevictable bytes evicts nothing, and one that can fit waits for room that is
 //!   about to come.
 //! - Room that a waiting put has freed is set aside for that put. A later put frees its own room, and waits for the
 //!   earlier one only if both cannot fit at once.
-//! - Evicted bytes that the filesystem has not freed yet count as *coming* (`space/disk_room.rs` waits for them).
+//! - Evicted bytes that the filesystem has not freed yet count as *coming* (`allocator/disk_room.rs` waits for them).
 
 use std::time::Instant;
 

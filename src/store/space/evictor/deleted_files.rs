@@ -1,7 +1,7 @@
 //! Makes a tenant pay with its own keys for its files that are deleted but still open.
 //!
 //! Such a file cannot be discarded, and evicting an open key only makes another one, so closed keys go. Only a put
-//! evicts for them, since most readers close their files soon. `metering/holdings.rs` refuses a tenant that cannot pay.
+//! evicts for them, since most readers close their files soon. `meter/holdings.rs` refuses a tenant that cannot pay.
 
 use super::Evictor;
 use crate::at_once::require_blocking_allowed;

@@ -41,7 +41,7 @@ impl Evictor {
     fn delete_batch_of_expired_keys(&self, turn: Turn) -> bool {
         let now = Timespec::now();
         let due = self.base.index.lock().deadlines.due_keys(now, limits::EXPIRED_AT_ONCE);
-        let _batch = self.records.begin_legacy_eviction_batch();
+        let _batch = self.records.batch_deletions();
         for id in &due {
             let closed = {
                 let index = self.base.index.lock();

@@ -103,7 +103,7 @@ impl Evictor {
         assert_off_event_loop("eviction");
         let reason =
             if by == EvictionRequester::Command { Reason::Command } else { level.limit.eviction_reason() };
-        let _batch = self.records.begin_legacy_eviction_batch();
+        let _batch = self.records.batch_deletions();
         let mut victims = VictimChooser::new(self, level, by);
         let mut keys = 0;
         let end = loop {
@@ -153,7 +153,7 @@ impl Evictor {
         keys: Vec<NodeId>,
         place: PutQueuePosition,
     ) {
-        let _batch = self.records.begin_legacy_eviction_batch();
+        let _batch = self.records.batch_deletions();
         for victim in keys.into_iter().filter_map(|id| self.claim_victim_above_reserve(id, place)) {
             // The error is ignored, because the ordinary eviction that follows skips a key that cannot be deleted.
             drop(self.evict_and_update_counters(victim.id, Reason::Quota, true));

@@ -73,14 +73,14 @@ impl Evictor {
         let is_free =
             |node: &Node| reason == Reason::Overgrown || !node.pinned && !index.is_written_or_protected(id);
         let is_kept = index.is_never_evicted(id) && !matches!(reason, Reason::Expired | Reason::Overgrown);
-        Ok(index.linked(id).is_ok_and(is_free) && !is_kept && !index.is_in_legacy_replacement(id))
+        Ok(index.linked(id).is_ok_and(is_free) && !is_kept && !index.is_being_replaced(id))
     }
 
     /// Deletes a victim's files, and returns its record's modification time. A victim that cannot be deleted is retried later.
     fn delete_victim(&self, locked: &LockedKey<'_>) -> Result<Option<Timespec>> {
         step!("evict.record");
         let TenantEpoch { tenant, number, .. } = &*locked.tenant_epoch;
-        match self.records.delete_legacy_copy_and_record(locked) {
+        match self.records.delete_all_copies(locked) {
             Ok(AppliedDiskChange { outcome: Ok(modified) }) => Ok(modified),
             Ok(AppliedDiskChange { outcome: Err(e) }) => {
                 self.base

@@ -31,6 +31,7 @@ use crate::config::limits;
 use crate::error::Result;
 use crate::key::RecordKind;
 use crate::key::TenantNumber;
+use crate::os::OpenFor;
 use crate::os::{self, Attr, Dir, Timespec, XattrMode};
 use crate::store::Event;
 use crate::store::base::index::NodeId;
@@ -263,7 +264,7 @@ impl KeyLifetimes {
     /// index.
     pub(in crate::store) fn is_expired_on_disk(&self, locked: &LockedKey<'_>) -> Result<bool> {
         let id = locked.id;
-        if self.records.is_in_legacy_directory(id) {
+        if self.records.is_attached(id) {
             return Ok(false);
         }
         match self.records.open_record_or_drop_key(locked)? {
@@ -293,10 +294,11 @@ impl KeyLifetimes {
     fn try_read_deadline(&self, id: NodeId) -> Result<()> {
         let Some(locked) = self.records.lock_key(id)? else { return Ok(()) };
         let LockedKey { tenant_epoch, place, .. } = &locked;
-        match tenant_epoch.dir.open_file(place.current_location_during_rename(tenant_epoch).path(), false)? {
-            Some(file) if !self.records.is_in_legacy_directory(id) => {
-                self.update_deadline_after_change(id, &file)
-            }
+        match tenant_epoch
+            .dir
+            .open_file(place.current_location_during_rename(tenant_epoch).path(), OpenFor::Read)?
+        {
+            Some(file) if !self.records.is_attached(id) => self.update_deadline_after_change(id, &file),
             _ => Ok(()),
         }
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::SpaceMeter;
 use super::samples::WrittenFileSizeSample;
 use crate::error::Result;
+use crate::os::OpenFor;
 use crate::os::{self, Attr, has_excess_blocks};
 use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::base::index::{Index, NodeId, ROOT};
@@ -36,7 +37,7 @@ impl Index {
                 && node.parent != ROOT.slot()
                 && node.dir.as_ref().is_none_or(|dir| dir.recorded)
         });
-        is_recorded && !self.is_served_from_legacy_dir(id) && !self.is_hidden_by_removal(id)
+        is_recorded && !self.is_attached(id) && !self.is_hidden_by_removal(id)
     }
 }
 
@@ -120,8 +121,9 @@ impl SpaceMeter {
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(SizeRecountResult::Agrees) };
         let LockedKey { tenant_epoch, place, .. } = &locked;
-        let file =
-            tenant_epoch.dir.open_file(place.current_location_during_rename(tenant_epoch).path(), false)?;
+        let file = tenant_epoch
+            .dir
+            .open_file(place.current_location_during_rename(tenant_epoch).path(), OpenFor::Read)?;
         let attr = file.map(os::stat).transpose()?;
         let mut index = self.base.index.lock();
         if !index.has_record_without_writers(id) {

@@ -167,7 +167,7 @@ impl SpaceMeter {
         let of_tenant = self.unevictable_by_tenant(index, put, obstacle);
         let tenants = match limit.tenant() {
             Some(number) => index.tenants().get(number.index()..=number.index()).unwrap_or_default(),
-            None => &index.tenants(),
+            None => index.tenants(),
         };
         let mut bytes: u64 = tenants.iter().filter(|tenant| tenant.charged_bytes() > 0).map(of_tenant).sum();
         if obstacle >= UnevictableReason::InUse {

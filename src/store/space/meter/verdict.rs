@@ -1,4 +1,4 @@
-//! Decides whether a file that is being written may go on growing. `space/growth.rs` and `write_watch` act on the result.
+//! Decides whether a file that is being written may go on growing. `allocator/growth.rs` and `write_watch` act on the result.
 //!
 //! # Values that grow in place (docs/reference/capacity.md)
 //!

@@ -1,4 +1,4 @@
-//! The limits of a store. A limit only says how much is used and allowed; `eviction/victims.rs` decides what is evicted.
+//! The limits of a store. A limit only says how much is used and allowed; `evictor/victims.rs` decides what is evicted.
 //!
 //! The disk is one more quota. Its size is what the store holds there, plus the free space, less a margin that stays free.
 //!
@@ -107,9 +107,7 @@ impl CapacityLimit {
             CapacityLimit::TenantQuota(number) | CapacityLimit::OwnerQuota(number) => {
                 index.try_tenant(number).map_or(0, |t| t.charged_bytes())
             }
-            _ if self.limits_disk_blocks_or_inodes() && index.attached.is_on_other_filesystem => {
-                self.amount_in(index.charged()).saturating_sub(self.amount_in(index.attached.served))
-            }
+            _ if self.limits_disk_blocks_or_inodes() => self.amount_in(index.charged_on_disk()),
             _ => self.amount_in(index.charged()),
         }
     }

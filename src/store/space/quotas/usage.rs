@@ -125,9 +125,10 @@ pub(in crate::store) fn require_reserves_within_quota(quota_bytes: u64, reserved
     Err(Error::new(
         Kind::Invalid,
         format!(
-            "the reserves of all tenants would add up to {reserved} bytes, more than the {quota_bytes} \
-             bytes of the store's quota (a tenant that never evicts reserves its whole quota); reserve \
-             less, or raise the store's quota"
+            "the reserves of all tenants would add up to {}, more than the store's quota of {} (a tenant that never \
+             evicts reserves its whole quota, and fencefs status lists them); reserve less, or raise the store's quota",
+            crate::config::format_size(reserved),
+            crate::config::format_size(quota_bytes)
         ),
     ))
 }

@@ -327,7 +327,8 @@ impl World<'_> {
     /// Publishes a staged value as the mount does. With `still_open`, FUSE's flush publishes and the later release ends
     /// the writing. Without it, the release does both at once.
     fn publish(&self, staged: &mut Staged, still_open: bool) -> Result<()> {
-        let published = self.store().writer.publish(staged, still_open).map(drop);
+        let writer = if still_open { crate::store::Writer::StillOpen } else { crate::store::Writer::Closed };
+        let published = self.store().writer.publish(staged, writer).map(drop);
         if still_open && staged.is_published() {
             published.and(self.store().writer.end_edit_of_published(staged))
         } else {

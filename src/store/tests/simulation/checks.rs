@@ -149,7 +149,7 @@ impl World<'_> {
             let index = self.store().index.lock();
             let attached = index
                 .linked_slots()
-                .filter(|&s| index.at(s).tenant == number && index.is_served_from_legacy_dir(index.id_of(s)));
+                .filter(|&s| index.at(s).tenant == number && index.is_attached(index.id_of(s)));
             let attached_bytes =
                 attached.map(|s| index.at(s).bytes()).sum::<u64>() + index.attached.shadow_bytes(number);
             let entry = index.tenant(number);

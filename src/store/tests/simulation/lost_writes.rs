@@ -11,6 +11,7 @@ use super::model::{Entry, Model};
 use super::steps::{AfterFailure, Path};
 use super::world::World;
 use crate::error::Result;
+use crate::os::OpenFor;
 use crate::os::{self, SetTime};
 use crate::store::base::disk::horizon::is_marked_synced;
 use crate::store::record_file::RecordLookup;
@@ -23,13 +24,13 @@ impl World<'_> {
             let id = node(store, path)?;
             let (tenant_epoch, place) = store.records.tenant_epoch_and_record_path(id)?;
             let RecordLookup::Record(file, attr, _) =
-                store.records.open_record(&tenant_epoch, &place, true)?
+                store.records.open_record(&tenant_epoch, &place, OpenFor::ReadWrite)?
             else {
                 return Ok(false);
             };
             let is_recent = !store.horizon.was_created_before_last_sync(&file)
                 || !store.horizon.is_before_last_sync(attr.mtime);
-            if store.records.is_in_legacy_directory(id) || !is_recent || is_marked_synced(&file)? {
+            if store.records.is_attached(id) || !is_recent || is_marked_synced(&file)? {
                 return Ok(false);
             }
             // Overwrite the first byte, and keep the mtime. On a full disk, a value that begins with a hole stays intact.
@@ -52,13 +53,12 @@ impl World<'_> {
         let store = self.store();
         let mut torn = Vec::new();
         for path in self.model.tree.iter().filter(|(_, entry)| **entry != Entry::Dir).map(|(path, _)| path) {
-            let Some(id) = node(store, path).ok().filter(|id| !store.records.is_in_legacy_directory(*id))
-            else {
+            let Some(id) = node(store, path).ok().filter(|id| !store.records.is_attached(*id)) else {
                 continue;
             };
             let (tenant_epoch, place) = store.records.tenant_epoch_and_record_path(id).unwrap();
             let Ok(RecordLookup::Record(file, attr, record)) =
-                store.records.open_record(&tenant_epoch, &place, true)
+                store.records.open_record(&tenant_epoch, &place, OpenFor::ReadWrite)
             else {
                 continue;
             };
@@ -100,9 +100,8 @@ impl World<'_> {
     /// Expects the older attached copies of `paths` again, since a start that deletes a damaged record serves those.
     pub(super) fn expect_older_copies(&mut self, paths: &[Path], after: &mut Model) {
         let store = self.store().clone();
-        for path in paths
-            .iter()
-            .filter(|path| node(&store, path).is_ok_and(|id| store.records.is_in_legacy_directory(id)))
+        for path in
+            paths.iter().filter(|path| node(&store, path).is_ok_and(|id| store.records.is_attached(id)))
         {
             for tree in [&mut self.model.tree, &mut after.tree] {
                 tree.extend(self.in_buckets.get(path).map(|entry| (path.clone(), entry.clone())));

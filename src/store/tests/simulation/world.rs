@@ -357,8 +357,7 @@ impl<'a> World<'a> {
             Op::CutPower if self.broken.is_some() || self.is_editing(None) => return None,
             // Do not hold an attached value open, because a removal would wait for the readers of its bucket file.
             Op::Hold { path, .. }
-                if node(self.store(), path)
-                    .is_ok_and(|id| self.store().records.is_in_legacy_directory(id)) =>
+                if node(self.store(), path).is_ok_and(|id| self.store().records.is_attached(id)) =>
             {
                 return None;
             }

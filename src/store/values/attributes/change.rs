@@ -9,6 +9,7 @@ use crate::config::Writes;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
+use crate::os::OpenFor;
 use crate::os::{self, Attr, SetTime, XattrMode};
 use crate::store::base::disk::user_attributes::attributes_of;
 use crate::store::base::index::{DirAttr, NodeId};
@@ -54,7 +55,7 @@ impl AttributeWriter {
         if is_dir {
             return self.set_dir_attr(id, set);
         }
-        self.mover.copy_mooncake_value_into_store(id)?;
+        self.mover.ensure_record(id)?;
         let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let locked = self.records.lock_key_to_change(id)?.ok_or_else(|| key_not_found_error(&place.key))?;
@@ -304,7 +305,7 @@ impl AttributeWriter {
         refusal: &'static str,
         change: impl FnOnce(&File, Record) -> Result<T>,
     ) -> Result<T> {
-        self.mover.copy_mooncake_value_into_store(id)?;
+        self.mover.ensure_record(id)?;
         let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         if place.kind == RecordKind::Directory {
             return Err(Error::new(Kind::IsDirectory, refusal));
@@ -312,7 +313,7 @@ impl AttributeWriter {
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let locked = self.records.lock_key_to_change(id)?.ok_or_else(|| key_not_found_error(&place.key))?;
         let place = &locked.place;
-        match self.records.open_record(&tenant_epoch, place, false)? {
+        match self.records.open_record(&tenant_epoch, place, OpenFor::Read)? {
             RecordLookup::Record(file, _, record) => {
                 let done = change(&file, record)
                     .inspect_err(|_| self.base.index.lock().remeasure_later_after_error(id))?;

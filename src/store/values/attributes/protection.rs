@@ -6,6 +6,7 @@ use super::AttributeWriter;
 use crate::error::Result;
 use crate::format::record::Record;
 use crate::key::RecordKind;
+use crate::os::OpenFor;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::NodeId;
 use crate::store::base::index::retentions::RetentionEndUnixSeconds;
@@ -61,7 +62,8 @@ impl AttributeWriter {
         until: Option<RetentionEndUnixSeconds>,
     ) -> Result<()> {
         let KeyChange { id, old, .. } = change;
-        let RecordLookup::Record(file, _, record) = self.records.open_record(tenant_epoch, old, false)?
+        let RecordLookup::Record(file, _, record) =
+            self.records.open_record(tenant_epoch, old, OpenFor::Read)?
         else {
             return Ok(());
         };
@@ -84,7 +86,7 @@ impl AttributeWriter {
             return Ok(());
         }
         let RecordLookup::Record(file, attr, mut record) =
-            self.records.open_record(tenant_epoch, old, false)?
+            self.records.open_record(tenant_epoch, old, OpenFor::Read)?
         else {
             return Err(key_not_found_error(&old.key));
         };

@@ -29,7 +29,7 @@ impl AttributeWriter {
             let sync = |file: &File| if data_only { os::sync_data(file) } else { os::sync_file(file) };
             return self.base.horizon.sync_record_or_mark_damaged(id.0, file, sync);
         }
-        if !self.base.root.notes_syncs || self.records.is_in_legacy_directory(id) {
+        if !self.base.root.notes_syncs || self.records.is_attached(id) {
             return self
                 .base
                 .horizon

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use super::ValueEditor;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
+use crate::os::OpenFor;
 use crate::os::{self, Attr};
 use crate::store::base::disk::checksum::{ChecksumBeforeEdit, ChecksumComputedWithoutLock, StatedChecksum};
 use crate::store::base::disk::record_attribute::read_record_attribute;
@@ -65,12 +66,12 @@ impl ValueEditor {
     ) -> Result<Option<(Arc<File>, Attr)>> {
         self.base.disk.health().require_working()?;
         self.reader.verify_checksum_before_use(id)?;
-        self.mover.copy_mooncake_value_into_store(id)?;
+        self.mover.ensure_record(id)?;
         let Ok((tenant_epoch, _)) = self.records.tenant_epoch_and_record_path(id) else { return Ok(None) };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let place = &locked.place;
-        match self.records.open_record(&tenant_epoch, place, true)? {
+        match self.records.open_record(&tenant_epoch, place, OpenFor::ReadWrite)? {
             RecordLookup::Record(file, attr, _)
                 if self.lifetimes.refresh_deadline_and_check_expired(id, &file, &attr)? =>
             {

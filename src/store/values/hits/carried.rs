@@ -44,7 +44,7 @@ impl HitCounter {
         let counters = &self.base.counters;
         CarriedCounts {
             since_ms: counters.since_ms.load(Ordering::Relaxed),
-            store: read(&counters),
+            store: read(counters),
             tenants: live
                 .iter()
                 .map(|(tenant_epoch, traffic)| {
@@ -59,7 +59,7 @@ impl HitCounter {
     pub(crate) fn continue_counts(&self, saved: &CarriedCounts) {
         let counters = &self.base.counters;
         counters.since_ms.store(saved.since_ms, Ordering::Relaxed);
-        write(&counters, &saved.store);
+        write(counters, &saved.store);
         let homes: Vec<_> = self
             .base
             .index

@@ -58,7 +58,7 @@ impl RecordMover {
                 .any(|name| self.is_blocked_by_directory_rename(&tenant_epoch, name, RecordKind::File));
         let serves_attached = self.base.index.lock().attached.served.keys > 0;
         let may_be_attached = |id: &NodeId| {
-            serves_attached && (self.records.is_directory(*id) || self.records.is_in_legacy_directory(*id))
+            serves_attached && (self.records.is_directory(*id) || self.records.is_attached(*id))
         };
         let attached: Vec<_> = moved.into_iter().flatten().filter(may_be_attached).collect();
         (must_follow || !attached.is_empty())
@@ -86,7 +86,7 @@ impl RecordMover {
         if let Some(id) = backlog.attached.pop() {
             match self.records.is_directory(id) {
                 true => backlog.attached.extend(self.mooncake_values_in_subtree(id)?),
-                false => self.copy_mooncake_value_into_store(id)?,
+                false => self.ensure_record(id)?,
             }
             return Ok(false);
         }
@@ -105,7 +105,7 @@ impl RecordMover {
             }
             index.subtree(id, limits::RENAMED_ENTRIES)?
         };
-        nodes.retain(|id| !self.records.is_directory(*id) && self.records.is_in_legacy_directory(*id));
+        nodes.retain(|id| !self.records.is_directory(*id) && self.records.is_attached(*id));
         Ok(nodes)
     }
 }

@@ -7,6 +7,7 @@ use super::RecordMover;
 use crate::at_once::require_blocking_allowed;
 use crate::config::limits;
 use crate::error::Result;
+use crate::os::OpenFor;
 use crate::store::base::index::{Directory, NodeId};
 use crate::store::record_file::{RecordLookup, key_not_found_error};
 use crate::store::records::lookup::LockedKey;
@@ -24,7 +25,9 @@ impl RecordMover {
         let locked = loop {
             let locked = self.records.lock_key(id)?.ok_or_else(|| key_not_found_error(&place.key))?;
             let place = &locked.place;
-            if let RecordLookup::Record(file, _, _) = self.records.open_record(&tenant_epoch, place, false)? {
+            if let RecordLookup::Record(file, _, _) =
+                self.records.open_record(&tenant_epoch, place, OpenFor::Read)?
+            {
                 return Ok((locked, file));
             }
             if !tenant_epoch.relocation.blocks_publication_of(&place.key, place.kind) {

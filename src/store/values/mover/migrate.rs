@@ -50,10 +50,9 @@ struct MooncakeValueCopyAttempt<'a> {
 impl RecordMover {
     /// Copies a value from the Mooncake directory that is served in place into a record of the store. Does nothing if the
     /// node is gone or its value is not in that directory.
-    pub(crate) fn copy_mooncake_value_into_store(&self, id: NodeId) -> Result<()> {
+    pub(crate) fn ensure_record(&self, id: NodeId) -> Result<()> {
         for _ in 0..MAX_MOONCAKE_COPY_ATTEMPTS {
-            let Some(attached) =
-                self.records.attached_legacy_dir().filter(|_| self.records.is_in_legacy_directory(id))
+            let Some(attached) = self.records.attached_legacy_dir().filter(|_| self.records.is_attached(id))
             else {
                 return Ok(());
             };
@@ -140,7 +139,7 @@ impl RecordMover {
             os::sync_file(staged)?;
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(false) };
-        let unchanged = self.records.is_in_legacy_directory(id) && locked.place.digest == place.digest && {
+        let unchanged = self.records.is_attached(id) && locked.place.digest == place.digest && {
             let again = attached.tree.find(&tenant_epoch.tenant, &place.key)?;
             again.is_some_and(|(_, again)| is_same_unchanged_file(&again, found))
         };
@@ -164,7 +163,7 @@ impl RecordMover {
             // The new record must be durable before the copy in the Mooncake directory is deleted.
             shard.sync()?;
         }
-        self.records.delete_legacy_copy_or_retry_later(tenant_epoch, &place.key);
+        self.records.delete_shadow_or_retry_later(tenant_epoch, &place.key);
         Ok(true)
     }
 }

@@ -54,7 +54,7 @@ impl ValueReader {
         let Some((locked, value)) = self.open_unverified_and_locked(id, from)? else {
             return Ok(None);
         };
-        if self.records.is_in_legacy_directory(id) {
+        if !value.is_record() {
             self.count_refused_descriptor_request(id, FdPassingRefusalReason::Attached);
             return Err(refused());
         }

@@ -93,7 +93,7 @@ impl ValueReader {
         self.base.disk.health().require_working()?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let Some(value) = self.records.open_value_of_locked_key(&locked)? else { return Ok(None) };
-        if !self.records.is_in_legacy_directory(id) && self.is_damaged_by_writeback(id, &value, from)? {
+        if value.is_record() && self.is_damaged_by_writeback(id, &value, from)? {
             drop(locked);
             return self.records.drop_if_damaged_by_write_error(id).map(|()| None);
         }
@@ -167,10 +167,10 @@ impl ValueReader {
         run_without_blocking(probe).unwrap_or(true)
     }
 
-    /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a writer, to copy
-    /// it from the attached Mooncake directory into the store.
+    /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a writer, to give
+    /// it a record of its own.
     pub(crate) fn must_read_whole_value_before_open(&self, id: NodeId, writes: bool) -> bool {
-        self.verifies_at_open(id) || (writes && self.records.is_in_legacy_directory(id))
+        self.verifies_at_open(id) || (writes && self.records.is_attached(id))
     }
 
     /// The target of a symbolic link.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::ValueReader;
 use crate::config::Checksum;
 use crate::error::Result;
+use crate::os::OpenFor;
 use crate::store::base::disk::checksum::{
     ChecksumComputedWithoutLock, StreamingChecksum, read_sum, read_sum_from_disk,
 };
@@ -87,7 +88,7 @@ impl ValueReader {
             let tenant_epoch = Arc::clone(&lock.tenant_epoch);
             let place = lock.place.clone();
             let RecordLookup::Record(file, _, record) =
-                self.records.open_record(&tenant_epoch, &place, false)?
+                self.records.open_record(&tenant_epoch, &place, OpenFor::Read)?
             else {
                 return Ok(());
             };

@@ -14,6 +14,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::TenantNumber;
 use crate::key::{Key, Tenant};
+use crate::os::OpenFor;
 use crate::os::{self, FileHandle};
 use crate::scope::Scope;
 use crate::store::base::disk::record_attribute::record_of;
@@ -108,7 +109,7 @@ impl Survivors {
         name: &[u8],
         found: &mut PossiblyOpenFiles,
     ) -> Result<()> {
-        let file = self.base.disk.staging().open_file(name, false)?.filter(os::is_open_elsewhere);
+        let file = self.base.disk.staging().open_file(name, OpenFor::Read)?.filter(os::is_open_elsewhere);
         step!("recover.staging");
         self.base.disk.staging().unlink(name)?;
         let Some(file) = file else { return Ok(()) };

@@ -17,6 +17,7 @@ use super::descriptors::OpenFile;
 use crate::error::Result;
 use crate::format::layout;
 use crate::os;
+use crate::os::OpenFor;
 use crate::store::base::index::NodeId;
 use crate::store::base::root::root_file::write_root_file;
 use crate::store::base::threads::chore::OccasionalBackgroundTask;
@@ -88,7 +89,7 @@ impl OpenFilePollState {
 impl Survivors {
     /// Reads the list of open files that the last daemon left. An unusable one counts as empty.
     pub(super) fn read_open_file_list(&self) -> OpenFileList {
-        let file = self.base.root.dir.open_file(layout::OPEN_FILES_HINT_FILE, false).ok().flatten();
+        let file = self.base.root.dir.open_file(layout::OPEN_FILES_HINT_FILE, OpenFor::Read).ok().flatten();
         let list =
             file.and_then(|file| serde_json::from_slice::<OpenFileList>(&os::read_all(&file).ok()?).ok());
         let data = self.records.any_length_file_handle_of(self.base.disk.data_dir());

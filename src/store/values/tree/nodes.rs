@@ -88,12 +88,10 @@ impl KeyTree {
         let LockedKey { tenant_epoch, place, .. } = &locked;
         let (file, attr) =
             match tenant_epoch.dir.open_known(place.current_location_during_rename(tenant_epoch).path()) {
-                _ if self.records.is_in_legacy_directory(id) => {
-                    match self.records.open_value_of_locked_key(&locked)? {
-                        Some(value) => (None, value.attr),
-                        None => return Ok(None),
-                    }
-                }
+                _ if self.records.is_attached(id) => match self.records.open_value_of_locked_key(&locked)? {
+                    Some(value) => (None, value.attr),
+                    None => return Ok(None),
+                },
                 Ok(Some(file)) => {
                     let attr = os::stat(&file)?;
                     (Some(file), attr)

@@ -86,6 +86,6 @@ impl KeyTree {
     /// A tenant's own limits.
     pub(crate) fn tenant_limits(&self, tenant: &Tenant) -> Result<TenantLimits> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        Ok(TenantLimits::of(&self.base.index.lock().tenant(tenant_epoch.number)))
+        Ok(TenantLimits::of(self.base.index.lock().tenant(tenant_epoch.number)))
     }
 }

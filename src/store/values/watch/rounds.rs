@@ -3,7 +3,7 @@
 //!
 //! The watch counts all the space of a staged value. Of a value that is edited in place it counts only the growth
 //! that is not in usage yet, or all the space once the key is gone. It discards any value that is too large ever
-//! to fit. While room is short, it also discards values of the tenants that `metering/holdings.rs` blames. It starts with
+//! to fit. While room is short, it also discards values of the tenants that `meter/holdings.rs` blames. It starts with
 //! the most recent growth, and the largest among equals, so earlier data stays and later data is refused.
 //!
 //! A discarded value is truncated, after its eviction if it is published. But a later write would leave zeros where

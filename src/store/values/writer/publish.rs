@@ -14,6 +14,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::format::record::Record;
 use crate::key::RecordKind;
+use crate::os::OpenFor;
 use crate::os::{self, Attr, Dir, Timespec};
 use crate::store::base::disk::checksum::{self, ChecksumComputedWithoutLock};
 use crate::store::base::disk::user_attributes::{CLIENT_PIN_XATTR, STAGED_OPEN_FOR_READING_XATTR};
@@ -60,13 +61,19 @@ struct PublicationState {
     until: Option<RetentionEndUnixSeconds>,
 }
 
+/// Whether a value's writer can go on after the publication.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Writer {
+    Closed,
+    /// The record is flagged as being edited, and the caller ends that with `ValueEditor::end_edit`.
+    StillOpen,
+}
+
 impl ValueWriter {
     /// Makes a staged value the value of its key, and returns the node that it replaced, if any. On an error
     /// nothing has changed for readers, and the value is still staged.
-    ///
-    /// With `still_open` the writer may continue: the record is flagged as being edited, and the caller ends
-    /// that with `ValueEditor::end_edit`.
-    pub(crate) fn publish(&self, staged: &mut Staged, still_open: bool) -> Result<Option<NodeId>> {
+    pub(crate) fn publish(&self, staged: &mut Staged, writer: Writer) -> Result<Option<NodeId>> {
+        let still_open = writer == Writer::StillOpen;
         let mut replaced = None;
         while staged.progress == PublishProgress::Staged {
             // Retry if the value's directory was renamed meanwhile, or the pin that it inherits has changed.
@@ -370,7 +377,7 @@ impl ValueWriter {
         {
             inherit::copy_owner_and_mode(&staged.file, &old_attr, lost_bits)?;
             if staged.inheritance.must_merge_attributes_of(&old_attr)
-                && let Some(old_file) = put.shard.open_file(put.place.digest.to_string(), false)?
+                && let Some(old_file) = put.shard.open_file(put.place.digest.to_string(), OpenFor::Read)?
             {
                 self.base.disk.spare_blocks().release_and_retry_if_disk_full(|| {
                     inherit::merge_xattrs_from_old(&old_file, &staged.file, &staged.state)
@@ -441,7 +448,7 @@ impl ValueWriter {
         linked
     }
 
-    /// Counts a publication, syncs its shard if the value must last, and deletes the key's old copy in Mooncake's files.
+    /// Counts a publication, syncs its shard if the value must last, and deletes the key's shadow.
     fn finish_publication(&self, staged: &Staged, put: &PublicationState) -> Result<()> {
         self.records.save_file_handle_in_node(staged.node, &staged.file);
         if !put.still_open
@@ -457,7 +464,7 @@ impl ValueWriter {
         if self.base.disk.syncs_every_change() || put.must_last {
             put.shard.sync()?;
         }
-        self.records.delete_legacy_copy_or_retry_later(&staged.tenant_epoch, &put.place.key);
+        self.records.delete_shadow_or_retry_later(&staged.tenant_epoch, &put.place.key);
         Ok(())
     }
 
