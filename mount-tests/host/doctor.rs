@@ -20,23 +20,13 @@ fn doctor(script: &str) {
 }
 
 #[test]
-fn the_reserve_that_starves_a_tenant_is_named() {
-    on_a_host(
-        r#"$F mount $S $R --size 20MiB; mkdir $R/hog; $F quota $R --tenant hog --reserve 19MiB; head -c 18M /dev/zero > $R/hog/key
-           for n in {1..60}; do head -c 256K /dev/zero > $M/$n; done
-           for n in {1..120}; do [ ! -e $M/missing$n ]; done; at_rest $R
-           fails 0 'default has had 0 hits.*tenant hog reserves 19 MiB of its 20 MiB' $F doctor $R; $F umount $R"#,
-    );
-}
-
-#[test]
 fn a_tenant_whose_values_go_unread_is_found() {
     doctor(
         r#"start --size 20MiB; mkdir $R/{rich,starved}; $F quota $R --tenant rich --reserve 16MiB
            for n in {1..15}; do head -c 1M /dev/zero > $R/rich/$n; done
            for n in {1..30}; do [ ! -e $R/starved/$n ]; head -c 1M /dev/zero > $R/starved/$n; done; at_rest $R
-           warns traffic "starved has had 0 hits .* the store's quota evicts"; grep 'cure: .*reserves' said
-           no_match 'tenant rich' said"#,
+           warns traffic "starved has had 0 hits .* the store's quota evicts.*rich reserves 16 MiB"; grep 'cure: .*reserves' said
+           no_match 'tenant rich has' said"#,
     );
 }
 

@@ -214,8 +214,8 @@ fn a_stand_in_serves_no_small_value_that_a_close_has_replaced() {
 file = os.open('$M/key', os.O_WRONLY | os.O_TRUNC); os.write(file, b'new'); os.dup(file); os.close(file)
 print(flush=True); time.sleep(100)" >&5 & writer=$!; read -rt 30 -u 5
            hold recover.closed; kill -9 $(cat $S/lock); becomes opening
-           [ "$(cat $M/key)" != old ]; [ $(cat $M/other) = old ]
-           release; [ "$(cat $M/key)" != old ]; stop $writer; $F umount $R"#,
+           fails 1 'No such file' cat $M/key; [ $(cat $M/other) = old ]
+           release; [ ! -e $M/key ]; stop $writer; $F umount $R"#,
     );
 }
 

@@ -28,7 +28,7 @@ fn quota(size_bytes: Option<u64>, max_keys: Option<u64>) -> StoreSettings {
 
 fn import_from(store: &Arc<Store>, dir: &Path, replace: bool) -> Result<ImportSummary> {
     let tree = Tree::open(dir, Path::new(FSDIR), TenantMap::default())?;
-    import(&store, &tree, ImportOptions { replace }, &mut |_, _, _| {})
+    import(store, &tree, ImportOptions { replace }, &mut |_, _, _| {})
 }
 
 /// Imports `dir` and asserts that no problem is reported. Returns the counts of imported and already present values.

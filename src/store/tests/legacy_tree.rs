@@ -72,7 +72,7 @@ impl Written {
 pub(super) fn record(storage_key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let storage_key = StorageKey::new(storage_key).unwrap();
-    bytes.extend([&legacy::head(&storage_key, value.len() as u64), &value[..]].concat());
+    bytes.extend([&legacy::head(&storage_key, value.len() as u64), value].concat());
     bytes
 }
 

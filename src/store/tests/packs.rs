@@ -55,7 +55,7 @@ fn settings() -> StoreSettings {
 fn import_from(store: &Arc<Store>, dir: &Path, rules: &[&str]) -> Result<ImportSummary> {
     let rules = rules.iter().map(|word| TenantRule::parse(word.as_ref()).unwrap());
     let tree = Tree::open(dir, Path::new(FSDIR), TenantMap::new(rules).unwrap())?;
-    import(&store, &tree, ImportOptions::default(), &mut |_, _, _| {})
+    import(store, &tree, ImportOptions::default(), &mut |_, _, _| {})
 }
 
 fn value_of(store: &Store, name: &str, key_bytes: &[u8]) -> Option<Vec<u8>> {

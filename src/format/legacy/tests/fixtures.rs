@@ -64,7 +64,7 @@ fn records(fsdir: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
         assert_eq!(record.value.offset + record.value.bytes, bytes.len() as u64);
         let value = &bytes[record.value.offset as usize..];
         let mut again = Vec::new();
-        again.extend([&head(&record.storage_key, record.value.bytes), &value[..]].concat());
+        again.extend([&head(&record.storage_key, record.value.bytes), value].concat());
         assert!(again == bytes, "{} is written otherwise", at.escape_ascii());
         assert_eq!(found.insert(key.to_vec(), value.to_vec()), None);
     }

@@ -43,6 +43,13 @@ impl OverwrittenNodeRedirects {
     }
 }
 
+impl super::Index {
+    /// The node that has overwritten `id`, if `id` is still referenced.
+    pub(in crate::store) fn replacement_of(&self, id: NodeId) -> Option<NodeId> {
+        self.overwritten.replacement_of(id)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -59,12 +66,5 @@ mod tests {
         assert_eq!(overwritten.replacement_of(a), None);
         overwritten.forget(c);
         assert!(overwritten.now.is_empty() && overwritten.before.is_empty());
-    }
-}
-
-impl super::Index {
-    /// The node that has overwritten `id`, if `id` is still referenced.
-    pub(in crate::store) fn replacement_of(&self, id: NodeId) -> Option<NodeId> {
-        self.overwritten.replacement_of(id)
     }
 }
