@@ -14,6 +14,7 @@ use super::shared::holders::MountUsingProcess;
 use super::shared::patience::DAEMON_ANSWER_TIMEOUT;
 use super::{os_error_mapper, print, print_to_stderr};
 use crate::error::Result;
+use crate::os::other_process::descriptor_links;
 
 const EVENT_FEED_PATH: &str = ".fencefs/events";
 /// The size of the read buffer. It is longer than any line of the feed, so that each read returns whole lines.
@@ -65,9 +66,8 @@ fn print_feed(mut feed: File) -> Result<io::Result<()>> {
 
 /// If one of `holders` reads the mount's event feed, has the daemon send all readers EOF. Returns whether it did so.
 pub(super) fn end_feed_if_read_by_any(mountpoint: &Path, holders: &[MountUsingProcess]) -> bool {
-    let descriptors =
-        holders.iter().filter_map(|holder| fs::read_dir(format!("/proc/{}/fd", holder.pid)).ok());
-    let mut files = descriptors.flatten().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
+    let links = holders.iter().flat_map(|holder| descriptor_links(holder.pid));
+    let mut files = links.filter_map(|link| fs::read_link(link).ok());
     let end = || {
         let mut control = ControlClient::open(mountpoint, DAEMON_ANSWER_TIMEOUT)?;
         control.ask::<IgnoredAny>("events action=end")?.require_not_refused("events")

@@ -207,7 +207,7 @@ mod tests {
         );
         assert!(value["tenant"].is_null());
         assert_eq!(value["last_error"], "cannot unlink x");
-        for next in [RequestState::Pending, RequestState::Remover, RequestState::Applied] {
+        for next in [RequestState::Pending, RequestState::Removing, RequestState::Applied] {
             request.state = next;
             assert_eq!(removal_outcome_reply(&request, done()), line, "the next attempt has begun");
         }

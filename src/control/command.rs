@@ -211,15 +211,17 @@ pub fn whole_lines(written: &[u8]) -> usize {
     if begun.is_some_and(|line| check_line(line).is_ok()) { end } else { written.len() }
 }
 
-/// Splits a text into its command lines. The last newline may be missing. Comments (`#` first) and blank lines are skipped,
-/// so a program may send a newline in a separate write. A text with an invalid byte or an overlong line is refused as a
-/// whole, before any of its commands runs.
+/// [`numbered_lines`] without the numbers.
+#[cfg(any(test, feature = "fuzzing"))]
 pub fn split_lines(written: &[u8]) -> Result<Vec<&str>> {
     let lines = numbered_lines(written).map_err(|(_, e)| e)?;
     Ok(lines.into_iter().map(|(_, line)| line).collect())
 }
 
-/// [`split_lines`] with the number of each line, or of the one that is refused. The first is 1.
+/// Splits a text into its command lines. The last newline may be missing. Comments (`#` first) and blank lines are skipped,
+/// so a program may send a newline in a separate write. A text with an invalid byte or an overlong line is refused as a
+/// whole, before any of its commands runs.
+/// Each line, and a refusal, comes with its number. The first is 1.
 pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usize, Error)> {
     let text = std::str::from_utf8(written).map_err(|e| {
         let at = e.valid_up_to();

@@ -301,7 +301,7 @@ impl Removals {
     /// Fails with [`Kind::NoAnswer`] instead of waiting if the disk of a local ledger hangs.
     pub fn counts(&self) -> Result<BTreeMap<RequestState, u64>> {
         let unfinished =
-            [RequestState::Pending, RequestState::Remover, RequestState::Applied, RequestState::Failed];
+            [RequestState::Pending, RequestState::Removing, RequestState::Applied, RequestState::Failed];
         let mut counts = BTreeMap::from(unfinished.map(|state| (state, 0)));
         if self.is_shared() {
             for (generation, scope) in self.agent.unfinished_requests() {
@@ -490,7 +490,7 @@ impl Removals {
             // Keep the error: if the scope failed to accept writes again, the ledger shows a complete request and no error.
             (RequestState::Applied, failed)
         } else if is_running {
-            (RequestState::Remover, None)
+            (RequestState::Removing, None)
         } else {
             (RequestState::Pending, None)
         }

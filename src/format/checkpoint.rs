@@ -14,6 +14,7 @@ use std::ops::Range;
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::cursor::Cursor;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Epoch, RecordKind, Tenant};
 
@@ -188,11 +189,11 @@ fn corrupt_error(what: &'static str) -> Error {
 }
 
 fn take<'a>(rest: &mut &'a [u8], n: usize) -> Result<&'a [u8]> {
-    rest.split_off(..n).ok_or_else(|| corrupt_error("it is truncated"))
+    rest.take_bytes(n).ok_or_else(|| corrupt_error("it is truncated"))
 }
 
 fn take_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N]> {
-    take(rest, N)?.try_into().map_err(|_| corrupt_error("it is truncated"))
+    rest.take_array().ok_or_else(|| corrupt_error("it is truncated"))
 }
 
 fn decode_u32(rest: &mut &[u8]) -> Result<u32> {

@@ -13,7 +13,7 @@ pub enum RequestState {
     /// Not begun, or waiting for its next attempt.
     Pending = 0,
     /// An attempt is under way.
-    Remover = 1,
+    Removing = 1,
     /// This store has applied the request, but it or another target has yet to acknowledge it.
     Applied = 2,
     /// Acknowledged by every target that was not retired.
@@ -27,7 +27,7 @@ impl RequestState {
     pub fn as_str(self) -> &'static str {
         match self {
             RequestState::Pending => "pending",
-            RequestState::Remover => "removing",
+            RequestState::Removing => "removing",
             RequestState::Applied => "applied",
             RequestState::Complete => "complete",
             RequestState::Failed => "failed",

@@ -65,9 +65,14 @@ impl OtherProcess {
 
 /// The number of a descriptor through which a process has `file` open.
 pub(crate) fn descriptor_number(pid: u32, file: &Path) -> Option<i32> {
-    let mut listed = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-    let found = listed.find(|entry| std::fs::read_link(entry.path()).is_ok_and(|target| target == file));
-    found?.file_name().to_str()?.parse().ok()
+    let found =
+        descriptor_links(pid).find(|link| std::fs::read_link(link).is_ok_and(|target| target == file));
+    found?.file_name()?.to_str()?.parse().ok()
+}
+
+/// The links in /proc for a process's descriptors; none if it has ended.
+pub(crate) fn descriptor_links(pid: u32) -> impl Iterator<Item = std::path::PathBuf> {
+    std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// The processes in /proc, in ascending order.

@@ -91,17 +91,17 @@ fn process_if_using_device(pid: u32, device: (u32, u32)) -> Option<MountUsingPro
     let asker = command_pid_from_helper_cmdline(&fs::read(process.join("cmdline")).unwrap_or_default());
     let is_abandoned_relay = asker.is_some() && asker != crate::os::process::parent(pid);
     // Count every helper whose command has exited: one stuck in an open keeps the mount busy, but has no descriptor yet.
-    (is_abandoned_relay || process_uses_device(&process, device)).then(|| {
+    (is_abandoned_relay || process_uses_device(pid, device)).then(|| {
         let pid = asker.filter(|_| !is_abandoned_relay).unwrap_or(pid);
         MountUsingProcess { pid, name: process_name(pid), is_abandoned_relay }
     })
 }
 
-fn process_uses_device(process: &Path, device: (u32, u32)) -> bool {
-    let mut places: Vec<PathBuf> = ["cwd", "root", "exe"].iter().map(|place| process.join(place)).collect();
-    let descriptors = fs::read_dir(process.join("fd")).into_iter().flatten();
-    places.extend(descriptors.filter_map(|fd| fd.ok()).map(|fd| fd.path()));
-    places.iter().any(|place| is_path_on_device(place, device)) || has_mapping_on_device(process, device)
+fn process_uses_device(pid: u32, device: (u32, u32)) -> bool {
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    let places = ["cwd", "root", "exe"].map(|place| process.join(place));
+    let mut places = places.into_iter().chain(crate::os::other_process::descriptor_links(pid));
+    places.any(|place| is_path_on_device(&place, device)) || has_mapping_on_device(&process, device)
 }
 
 fn is_path_on_device(place: &Path, device: (u32, u32)) -> bool {

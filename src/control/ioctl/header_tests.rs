@@ -42,7 +42,7 @@ fn the_numbers_are_the_daemons() {
         ("FENCEFS_IOC_BORROW", BORROW_DESCRIPTORS),
         ("FENCEFS_IOC_RETAIN", RETAIN_OPCODE),
         ("FENCEFS_STATE_PENDING", RequestState::Pending as u32),
-        ("FENCEFS_STATE_REMOVING", RequestState::Remover as u32),
+        ("FENCEFS_STATE_REMOVING", RequestState::Removing as u32),
         ("FENCEFS_STATE_APPLIED", RequestState::Applied as u32),
         ("FENCEFS_STATE_COMPLETE", RequestState::Complete as u32),
         ("FENCEFS_STATE_FAILED", RequestState::Failed as u32),

@@ -58,6 +58,7 @@ pub(crate) fn read_index_with_key_positions(
 }
 
 /// Like [`read_index`], for an index that is in memory.
+#[cfg(any(test, feature = "fuzzing"))]
 pub fn read_index_bytes(index: &[u8], bucket_bytes: u64) -> Result<Vec<Packed>, Malformed> {
     let found =
         parse_bucket_index(&|buf, at| Ok(pread_from_slice(index, buf, at)), index.len() as u64, bucket_bytes);

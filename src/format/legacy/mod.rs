@@ -27,5 +27,7 @@ pub use fields::Span;
 pub use malformed::Malformed;
 pub use packed::{Packed, Place};
 pub use place::{FSDIR, LegacyPath, STAGING, canonical_path, fits, path};
-pub use record::{Record, locate, locate_bytes};
+#[cfg(any(test, feature = "fuzzing"))]
+pub use record::locate_bytes;
+pub use record::{Record, locate};
 pub use storage_key::{StorageKey, Unowned};

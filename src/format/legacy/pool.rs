@@ -15,6 +15,7 @@ use super::fields::{FieldReader, ParseFailure, Span, fill_buffer_from_file, spli
 use super::malformed::Malformed;
 use super::packed::{Packed, Place};
 use super::storage_key::MAX_STORAGE_KEY_BYTES;
+use crate::format::cursor::Cursor;
 
 const VERSION: u64 = 3;
 /// The size of the saved state before the nodes: 40 bytes of the allocator's fields, then its counters and free lists.
@@ -54,11 +55,11 @@ impl Extent {
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    bytes[at..].first_chunk().map_or(0, |found| u32::from_le_bytes(*found))
+    (&bytes[at..]).take_u32().unwrap_or(0)
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    bytes[at..].first_chunk().map_or(0, |found| u64::from_le_bytes(*found))
+    (&bytes[at..]).take_u64().unwrap_or(0)
 }
 
 /// Reads the index of a pool of `pool_bytes` bytes. [`PoolIndex::extents`] reads the allocator's nodes later.

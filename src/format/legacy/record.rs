@@ -38,6 +38,7 @@ pub fn locate(file: &fs::File) -> io::Result<Result<Record, Malformed>> {
 }
 
 /// Like [`locate`], for a record that is in memory.
+#[cfg(any(test, feature = "fuzzing"))]
 pub fn locate_bytes(bytes: &[u8]) -> Result<Record, Malformed> {
     let found = read_record(&|buf, at| Ok(pread_from_slice(bytes, buf, at)), bytes.len() as u64);
     split_io_error_from_malformed(found).expect("memory does not fail")

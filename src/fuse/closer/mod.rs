@@ -90,24 +90,35 @@ impl FileCloser {
             );
             return reply.error(errno(&e));
         }
-        let Some(writing) = handle.writing.clone() else {
-            if handle.edits.is_some_and(|id| self.syncs_at_close(id)) || self.may_lose_overwrite(&handle) {
-                let attributes = Arc::clone(&self.store.attributes);
-                return self.shared.workers.run(move || {
-                    reply.answer(attributes.sync_value(
-                        handle.open.node,
-                        handle.file.file_after_write_blocking(),
-                        false,
-                    ))
-                });
-            }
+        match handle.writing.clone() {
+            Some(writing) => self.flush_new_value(who, &handle, writing, reply),
+            None => self.flush_edit(handle, reply),
+        }
+    }
+
+    fn flush_edit(&self, handle: Arc<Handle>, reply: ReplyEmpty) {
+        if !handle.edits.is_some_and(|id| self.syncs_at_close(id)) && !self.may_lose_overwrite(&handle) {
             return reply.ok();
-        };
+        }
+        let attributes = Arc::clone(&self.store.attributes);
+        self.shared.workers.run(move || {
+            let file = handle.file.file_after_write_blocking();
+            reply.answer(attributes.sync_value(handle.open.node, file, false))
+        });
+    }
+
+    fn flush_new_value(
+        self: &Arc<Self>,
+        who: Caller,
+        handle: &Handle,
+        writing: Arc<PendingWrite>,
+        reply: ReplyEmpty,
+    ) {
         let value = Arc::clone(&writing);
         let attr = writing.attr();
         let after = self.scheduler.other_closing_writes_of_key(who, &writing);
         let frees_room = writing.integrity.has_failed() && !self.store.disk.has_ample_free_space();
-        let is_slow = frees_room || self.may_close_slowly(&handle, Some(attr));
+        let is_slow = frees_room || self.may_close_slowly(handle, Some(attr));
         let run = move |closer: &Arc<Self>, _: &_| {
             let refusal = closer.error_for_close_of_inherited_fd(who, &writing, &attr);
             let flushed = closer.serve_flush_of_written_file(who, &writing, &attr);

@@ -71,6 +71,7 @@ use super::entry::{Rejected, Why};
 use super::tenant_map::{TenantMap, TenantRule};
 use super::tree::Tree;
 use crate::config::AttachLegacy;
+use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::format::legacy::Pack;
@@ -196,7 +197,7 @@ pub(in crate::store) fn attach(
     }
     step!("attach.note");
     match note {
-        Some(note) => write_root_file(&root.dir, layout::ATTACHED, &note, true)?,
+        Some(note) => write_root_file(&root.dir, layout::ATTACHED, &note, Durability::Fsync)?,
         None => {
             root.dir.unlink(layout::ATTACHED)?;
             root.dir.sync()?;

@@ -48,10 +48,7 @@ impl Records {
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.lock_key(id)? else { return Ok(false) };
         let place = &locked.place;
-        let must_sync = self.base.horizon.may_lose_changes_with_drive() && self.is_kept(id);
-        if must_sync {
-            crate::at_once::require_blocking_allowed("a sync")?;
-        }
+        let must_sync = self.base.horizon.plan_sync(|| self.is_kept(id))?;
         self.delete_rename_leftover_record(&tenant_epoch, place)?;
         let was = {
             let mut index = self.base.index.lock();

@@ -127,6 +127,12 @@ impl Records {
         index.is_never_evicted(id) || index.is_pinned_for_ever(id)
     }
 
+    /// Returns whether a node is kept or retained.
+    pub(in crate::store) fn is_unevictable(&self, id: NodeId) -> bool {
+        let index = self.base.index.lock();
+        index.is_never_evicted(id) || index.is_pinned_for_ever(id) || index.retained_until(id).is_some()
+    }
+
     /// Returns whether a node's tenant is atomic and never evicts, so that a close must make its value durable.
     pub(crate) fn keeps_closed_values(&self, id: NodeId) -> bool {
         self.base.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.never_evicts() && !tenant.is_plain())

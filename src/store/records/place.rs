@@ -221,11 +221,6 @@ impl Records {
         self.base.horizon.note_ended_record(digest, inode);
     }
 
-    /// Whether a change that is not on the disk yet could be undone while the mount lives.
-    pub(in crate::store) fn may_lose_changes_with_drive(&self) -> bool {
-        self.base.horizon.may_lose_changes_with_drive()
-    }
-
     /// Syncs the directory that holds a key's record.
     pub(in crate::store) fn sync_shard_of(
         &self,

@@ -171,6 +171,16 @@ impl Horizon {
         self.ended.is_some()
     }
 
+    /// Whether the caller must sync a change, because a failing drive could undo it and `must_last` says that it may not.
+    /// Fails if this thread may not wait for that sync.
+    pub(in crate::store) fn plan_sync(&self, must_last: impl FnOnce() -> bool) -> Result<bool> {
+        let must_sync = self.may_lose_changes_with_drive() && must_last();
+        if must_sync {
+            require_blocking_allowed("a sync")?;
+        }
+        Ok(must_sync)
+    }
+
     /// Makes a change to `file`, and syncs it if a failing drive could undo it while the mount lives.
     pub(in crate::store) fn change_lastingly(
         &self,

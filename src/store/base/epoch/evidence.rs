@@ -237,38 +237,15 @@ impl OwnershipChecksums {
         self.known.lock().changes = usize::MAX;
     }
 
-    /// Appends the checksum of each group of records to `bytes`, to be saved at a clean stop.
-    pub(in crate::store) fn encode(&self, bytes: &mut Vec<u8>) {
-        let known = self.known.lock();
-        bytes.extend_from_slice(&(known.sums.len() as u32).to_le_bytes());
-        for (group, sum) in &known.sums {
-            bytes.extend_from_slice(&group.to_le_bytes());
-            bytes.extend_from_slice(&sum.to_le_bytes());
-        }
+    /// The checksum of each group of records, to be saved at a clean stop.
+    pub(in crate::store) fn group_sums(&self) -> HashMap<u16, u64> {
+        self.known.lock().sums.clone()
     }
 
     /// Replaces the checksum of each group of records by the one that the last clean stop saved.
     pub(in crate::store) fn replace_group_sums(&self, sums: HashMap<u16, u64>) {
         self.known.lock().sums = sums;
     }
-}
-
-/// Consumes the sums that [`OwnershipChecksums::encode`] wrote from the front of `rest`. Returns `None` if they are
-/// truncated.
-pub(in crate::store) fn decode_group_sums(rest: &mut &[u8]) -> Option<HashMap<u16, u64>> {
-    let count = u32::from_le_bytes(take_first_bytes(rest)?);
-    (0..count)
-        .map(|_| {
-            Some((u16::from_le_bytes(take_first_bytes(rest)?), u64::from_le_bytes(take_first_bytes(rest)?)))
-        })
-        .collect()
-}
-
-/// Consumes the first `N` bytes of `rest`.
-pub(in crate::store) fn take_first_bytes<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    let (cut, left) = rest.split_first_chunk()?;
-    *rest = left;
-    Some(*cut)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{Read, Write};
 
+use crate::config::Durability;
 use crate::error::{Error, Result};
 use crate::os::OpenFor;
 use crate::os::{self, Dir, RenameHow};
@@ -20,14 +21,14 @@ pub(in crate::store) fn read_root_file(root: &Dir, name: &str, shown: &str) -> R
     Ok(Some(bytes))
 }
 
-/// Replaces a small file. With `is_durable`, its content and its name survive a power loss.
+/// Replaces a small file. With [`Durability::Fsync`], its content and its name survive a power loss.
 pub(in crate::store) fn write_root_file(
     root: &Dir,
     name: &str,
     bytes: &[u8],
-    is_durable: bool,
+    durability: Durability,
 ) -> Result<()> {
-    let mut file = RootFileReplacement::create(root, name, is_durable)?;
+    let mut file = RootFileReplacement::create(root, name, durability)?;
     file.write(bytes)?;
     file.commit_by_rename()
 }
@@ -51,8 +52,8 @@ pub(in crate::store) struct RootFileReplacement<'a> {
 }
 
 impl<'a> RootFileReplacement<'a> {
-    /// Starts a new version of the file `name`. With `is_durable`, its content and its name will survive a power loss.
-    pub(in crate::store) fn create(root: &'a Dir, name: &'a str, is_durable: bool) -> Result<Self> {
+    /// Starts a new version of the file `name`. With [`Durability::Fsync`], its content and its name will survive a power loss.
+    pub(in crate::store) fn create(root: &'a Dir, name: &'a str, durability: Durability) -> Result<Self> {
         let temporary = temporary_name_of(name);
         root.unlink(&temporary)?;
         let file = root.create_file(&temporary, 0o600)?;
@@ -62,7 +63,7 @@ impl<'a> RootFileReplacement<'a> {
             temporary: Some(temporary),
             file,
             buffer: Vec::new(),
-            is_durable,
+            is_durable: durability == Durability::Fsync,
             unsynced_bytes: 0,
         })
     }

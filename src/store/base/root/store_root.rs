@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::ledger_file::{missing_ledger_error, open_ledger};
 use super::root_file::write_root_file;
 use super::{copied, permissions};
+use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
 use crate::format::superblock::Superblock;
@@ -520,7 +521,7 @@ fn read_or_create_superblock(root: &Dir, path: &Path) -> Result<String> {
     }
     require_store_or_empty_directory(root, path)?;
     let text = Superblock::new().encode();
-    write_root_file(root, layout::SUPERBLOCK, text.as_bytes(), true)?;
+    write_root_file(root, layout::SUPERBLOCK, text.as_bytes(), Durability::Fsync)?;
     Ok(text)
 }
 

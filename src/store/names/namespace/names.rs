@@ -40,10 +40,7 @@ impl NamespaceEditor {
         let locked = self.records.lock_key(id)?.filter(|_| self.records.child(parent, name) == Some(id));
         let locked = locked.ok_or_else(|| key_not_found_error(&place.key))?;
         // A returning drive would keep such a value.
-        let must_sync = self.records.may_lose_changes_with_drive() && self.records.is_kept(id);
-        if must_sync {
-            require_blocking_allowed("a sync")?;
-        }
+        let must_sync = self.base.horizon.plan_sync(|| self.records.is_kept(id))?;
         step!("unlink.record");
         self.base.disk.health().list_key_as_superseded(&tenant_epoch.tenant, &place.key)?;
         let deleted = self.records.delete_all_copies(&locked)?;

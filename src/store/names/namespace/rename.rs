@@ -104,10 +104,7 @@ impl NamespaceEditor {
             if !self.are_resolved_names_unchanged(&rename)? || rename.is_blocked_by_directory_rename() {
                 continue;
             }
-            let must_sync = self.must_sync_rename(&rename);
-            if must_sync {
-                require_blocking_allowed("a sync")?;
-            }
+            let must_sync = self.base.horizon.plan_sync(|| self.must_rename_last(&rename))?;
             for place in [old, new] {
                 self.base.disk.health().list_key_as_superseded(&tenant_epoch.tenant, &place.key)?;
             }
@@ -128,11 +125,9 @@ impl NamespaceEditor {
     }
 
     /// Whether a drive that forgets this rename would bring back what it must keep, or evict what is retained.
-    fn must_sync_rename(&self, rename: &ResolvedRename<'_>) -> bool {
-        let is_protected =
-            |id| self.records.is_kept(id) || self.base.index.lock().retained_until(id).is_some();
-        self.records.may_lose_changes_with_drive()
-            && (rename.is_directory() || is_protected(rename.id) || rename.target.is_some_and(is_protected))
+    fn must_rename_last(&self, rename: &ResolvedRename<'_>) -> bool {
+        let is_unevictable = |id| self.records.is_unevictable(id);
+        rename.is_directory() || is_unevictable(rename.id) || rename.target.is_some_and(is_unevictable)
     }
 
     /// The error for a refused rename. On EXDEV, mv(1) deletes the target, copies, and deletes the source. That would end a

@@ -256,10 +256,7 @@ impl TenantEditor {
         if !self.base.index.lock().is_tenant_empty(tenant_epoch.number) {
             return Err(Error::new(Kind::NotEmpty, "the tenant holds keys"));
         }
-        let must_sync = self.records.may_lose_changes_with_drive();
-        if must_sync {
-            crate::at_once::require_blocking_allowed("a sync")?;
-        }
+        let must_sync = self.base.horizon.plan_sync(|| true)?;
         self.records.flush_deletions()?;
         self.remove_empty_tenant_dirs(tenant_epoch)?;
         if must_sync {

@@ -18,6 +18,7 @@ use crate::format::checkpoint::{
     CheckpointEntry, EncodedEntryBatch, Head, Moment, Reader, SHARD_COUNT_MEANING_REMOVED, TenantPart,
 };
 use crate::format::layout;
+use crate::format::retentions::{self, Retention};
 use crate::key::TenantNumber;
 use crate::ledger::Applied;
 use crate::long_step::{LongStep, LongStepKind};
@@ -29,6 +30,7 @@ use crate::store::base::index::retentions::RetentionEndUnixSeconds;
 use crate::store::base::index::tenant_entry::Usage;
 use crate::store::base::index::{DirAttr, Directory, Index};
 use crate::store::base::policy::Heat;
+use crate::store::base::root::root_file::read_root_file;
 use crate::store::base::threads::pipeline;
 use crate::store::removal::trash::UsageAwaitingDeletion;
 
@@ -245,7 +247,7 @@ impl Recovery {
         let entries = preface.entries;
         let handles = preface.data == self.records.handle_of(self.base.disk.data_dir()).to_bytes();
         let retained = match self.lifetimes.has_had_retentions() {
-            true => super::retentions_file::read(&self.base.root.dir, preface.head.stop)?,
+            true => read_retentions(&self.base.root.dir, preface.head.stop)?,
             false => Vec::new(),
         };
         if retained.iter().any(|(entry, _)| u64::from(*entry) >= entries) {
@@ -371,4 +373,11 @@ fn saved_node<'a>(entry: &CheckpointEntry<'a>, unverified: bool, handles: bool) 
         handle,
         dir,
     }
+}
+
+/// Reads the retentions for the checkpoint of the stop with the ID `stop`. Without them, the start must scan the records.
+fn read_retentions(root: &Dir, stop: u128) -> Result<Vec<Retention>> {
+    let bytes = read_root_file(root, layout::RETENTION_DEADLINES_FILE, "its retentions")?.unwrap_or_default();
+    let why = "its retentions are missing or damaged, as after a stop of an earlier release";
+    retentions::decode(&bytes, stop).ok_or_else(|| Error::new(Kind::Corrupt, why))
 }

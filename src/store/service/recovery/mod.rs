@@ -11,7 +11,6 @@ pub mod fsck;
 pub mod fuzz;
 mod horizon;
 pub(in crate::store) mod order_file;
-mod retentions_file;
 mod scan;
 mod stop;
 

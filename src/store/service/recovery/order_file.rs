@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Recovery;
+use crate::config::Durability;
 use crate::error::Result;
 use crate::format::layout;
 use crate::key::Digest;
@@ -108,7 +109,7 @@ impl SavedEvictionOrder {
 /// Creates the temporary file that will replace `order`, the saved eviction order, and writes its header.
 pub(super) fn create_order_file(root: &Dir) -> Result<RootFileReplacement<'_>> {
     step!("order.write");
-    let mut file = RootFileReplacement::create(root, layout::ORDER, true)?;
+    let mut file = RootFileReplacement::create(root, layout::ORDER, Durability::Fsync)?;
     file.write(MAGIC)?;
     Ok(file)
 }

@@ -11,14 +11,15 @@ use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::checkpoint::{CleanStopMark, save_trash_bytes};
-use super::retentions_file::EntryNumberAndPinDeadline;
 use super::{Recovery, order_file};
+use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
 use crate::format::checkpoint::{
     CheckpointEntry, DirectoryPart, Moment, RunningChecksum, SHARD_COUNT_MEANING_REMOVED, TenantPart,
     encode_entry, encode_head,
 };
 use crate::format::layout;
+use crate::format::retentions::{self, Retention};
 use crate::key::{Digest, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
 use crate::os::{self, Timespec};
@@ -28,7 +29,7 @@ use crate::store::base::index::retentions::Retentions;
 use crate::store::base::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::base::index::{Index, Node, NodeId, NodeState, NodeTable, ROOT};
 use crate::store::base::policy::{EvictionOrderCursor, Heat, Slot};
-use crate::store::base::root::root_file::RootFileReplacement;
+use crate::store::base::root::root_file::{RootFileReplacement, write_root_file};
 use crate::store::base::threads::pipeline;
 use crate::store::base::threads::walkers::ParallelWalkSettings;
 
@@ -58,7 +59,7 @@ struct EncodedCheckpointChunk {
     checkpoint: Vec<u8>,
     order: Vec<u8>,
     /// The keys that are protected from eviction until a deadline, each by its position in this chunk.
-    retained: Vec<EntryNumberAndPinDeadline>,
+    retained: Vec<Retention>,
     keys: usize,
 }
 
@@ -186,7 +187,8 @@ impl Recovery {
         let plan = self.plan_checkpoint(&index, live, edits)?;
         let mut order = with_order.then(|| order_file::create_order_file(&self.base.root.dir)).transpose()?;
         // Skip the sync if the next daemon follows at once: it soon deletes the file, and a torn one fails its checksum.
-        let mut file = RootFileReplacement::create(&self.base.root.dir, layout::CHECKPOINT, !hands_over)?;
+        let durability = if hands_over { Durability::Rename } else { Durability::Fsync };
+        let mut file = RootFileReplacement::create(&self.base.root.dir, layout::CHECKPOINT, durability)?;
         let step = LongStep::begin(LongStepKind::SavingCheckpoint);
         let mut sum = RunningChecksum::default();
         let mut write = |bytes: &[u8]| file.write(sum.update_and_pass_through(bytes));
@@ -235,7 +237,8 @@ impl Recovery {
             );
         }
         if self.lifetimes.has_had_retentions() {
-            super::retentions_file::write(&self.base.root.dir, stop, &retained, !hands_over)?;
+            let bytes = retentions::encode(stop, &retained);
+            write_root_file(&self.base.root.dir, layout::RETENTION_DEADLINES_FILE, &bytes, durability)?;
         }
         step!("checkpoint.write");
         file.write(&sum.digest_bytes())?;

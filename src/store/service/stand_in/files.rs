@@ -38,7 +38,7 @@ impl StandInTransfer {
         let mut has_dropped = false;
         for (tenant, keys) in written {
             for id in keys.iter().filter_map(|key| self.value_of(tenant, key)) {
-                if self.is_unevictable(id) {
+                if self.records.is_unevictable(id) {
                     log::warn!(
                         "a value of tenant {tenant} was replaced in the stand-in, but stays since it cannot be evicted"
                     );
@@ -67,11 +67,6 @@ impl StandInTransfer {
                 }
             }
         }
-    }
-
-    pub(in crate::store) fn is_unevictable(&self, id: NodeId) -> bool {
-        let index = self.base.index.lock();
-        index.is_never_evicted(id) || index.is_pinned_for_ever(id) || index.retained_until(id).is_some()
     }
 
     fn value_of(&self, tenant: &Tenant, key: &Key) -> Option<NodeId> {

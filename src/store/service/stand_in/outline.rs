@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::StandInTransfer;
 use super::directory_settings::{DirectorySettings, TenantPart};
+use crate::config::Durability;
 use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::format::layout;
@@ -311,7 +312,7 @@ impl StandInTransfer {
                 &self.base.root.dir,
                 layout::DIRECTORY_SKELETON_FILE,
                 &outline.to_json(),
-                false,
+                Durability::Rename,
             ),
             None => self.base.root.dir.unlink(layout::DIRECTORY_SKELETON_FILE).map(drop),
         }

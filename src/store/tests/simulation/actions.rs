@@ -87,7 +87,7 @@ impl World<'_> {
                 let listed = StoreBeingOpened::new(store.path(), None, false)
                     .list_key_as_superseded(&identity.tenant, &identity.key);
                 let id = node(&store, path)?;
-                let is_unevictable = store.stand_in.is_unevictable(id);
+                let is_unevictable = store.records.is_unevictable(id);
                 let dropped = match listed {
                     // A takeover from the stand-in store keeps an unevictable value, so a later unlink must find it.
                     Ok(()) if is_unevictable => store

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Survivors;
+use crate::config::Durability;
 use crate::format::layout::PUTS_FILE;
 use crate::store::base::root::root_file::{read_root_file, write_root_file};
 use crate::store::base::threads::chore::OccasionalBackgroundTask;
@@ -71,7 +72,7 @@ impl Survivors {
         let Some(text) = self.puts.unsaved.lock().take() else { return };
         let saved = match text.as_str() {
             "" => self.base.root.dir.unlink(PUTS_FILE).map(drop),
-            text => write_root_file(&self.base.root.dir, PUTS_FILE, text.as_bytes(), false),
+            text => write_root_file(&self.base.root.dir, PUTS_FILE, text.as_bytes(), Durability::Rename),
         };
         if let Err(e) = saved {
             log::debug!("cannot save the list of unfinished puts: {e}");
