@@ -78,12 +78,12 @@ impl fmt::Debug for Tenant {
     }
 }
 
-/// A key: any bytes, at most [`MAX_KEY_BYTES`]. The mount makes keys from paths, imports from storage keys.
+/// A key: any bytes, at most `MAX_KEY_BYTES`. The mount makes keys from paths, imports from storage keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Box<[u8]>);
 
 impl Key {
-    /// A key of these bytes; longer than [`MAX_KEY_BYTES`] is [`Kind::NameTooLong`].
+    /// A key of these bytes; longer than `MAX_KEY_BYTES` is [`Kind::NameTooLong`].
     pub fn new(bytes: impl Into<Box<[u8]>>) -> Result<Self> {
         let bytes = bytes.into();
         if bytes.len() > MAX_KEY_BYTES {

@@ -199,7 +199,7 @@ impl TtlValue {
 }
 
 /// Returns how many bytes at the start of `written` are whole lines. The rest is the beginning of an unfinished line. If
-/// that rest can never become a valid line, this returns the full length, so that [`split_lines`] refuses it all.
+/// that rest can never become a valid line, this returns the full length, so that [`numbered_lines`] refuses it all.
 pub fn whole_lines(written: &[u8]) -> usize {
     let end = written.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
     let begun = match std::str::from_utf8(&written[end..]) {
@@ -254,7 +254,7 @@ pub(crate) fn count_newlines(text: &[u8]) -> usize {
     text.split(|b| *b == b'\n').count() - 1
 }
 
-/// Like [`parse`], but for any line that the control file takes. `own` is the tenant whose control file it is.
+/// Parses a line of the control file. `own` is the tenant whose control file it is.
 pub(crate) fn parse_line(line: &str, own: Option<&Tenant>) -> Result<ControlLine> {
     check_line(line)?;
     parse_words(line, own).map_err(|e| match describe_non_ascii_space(line) {

@@ -5,7 +5,7 @@
 //! of entries (u64). The tenants follow, then the entries (parents first, values coldest first), and last the XXH3-64 of
 //! all preceding bytes.
 //!
-//! [`Checkpoint::decode`] accepts what [`Writer`] or the daemon writes and nothing else. The daemon writes and reads the
+//! [`Reader`] accepts what the daemon writes and nothing else. The daemon writes and reads the
 //! file in pieces, since a large store's whole checkpoint would add half to its memory.
 
 use std::io::Read;

@@ -58,7 +58,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Packs the attribute. Fails with [`Kind::NameTooLong`] if it would be longer than [`MAX_XATTR_BYTES`].
+    /// Packs the attribute. Fails with [`Kind::NameTooLong`] if it would be longer than `MAX_XATTR_BYTES`.
     pub fn encode(&self) -> Result<Vec<u8>> {
         let tenant = self.tenant.as_str().as_bytes();
         let key = self.key.as_bytes();

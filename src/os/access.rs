@@ -48,7 +48,8 @@ pub struct Guard<'a> {
 }
 
 impl Credentials {
-    /// Like [`Credentials::of`], for a request that may have come through an idmapped mount with this `mapping`.
+    /// The credentials of the thread `tid`, whose request may have come through an idmapped mount with this `mapping`. Its
+    /// groups and capabilities are read from /proc.
     pub(crate) fn through_idmap(mapping: Option<MountIdmap>, uid: u32, gid: u32, tid: u32) -> Credentials {
         let status = ThreadStatus::of(tid);
         let groups = status.numbers("Groups");

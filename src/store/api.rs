@@ -38,7 +38,7 @@ use crate::store::values::tree::KeyTree;
 use crate::store::values::watch::WriteWatch;
 use crate::store::values::writer::ValueWriter;
 
-/// An open store. Dropping it stops its threads, and the lock is released once they and every [`Staged`] have ended.
+/// An open store. Dropping it stops its threads, and the lock is released once they and every staged value have ended.
 pub(crate) struct Store {
     pub(crate) keeper: Arc<Keeper>,
     pub(crate) reporter: Arc<StatusReporter>,
@@ -92,7 +92,7 @@ impl Drop for Store {
 
 impl Store {
     /// Opens and recovers a store. The tenants in the scope of a `pending` removal are not scanned, and stay closed to
-    /// clients until [`Store::open_scope`]. `progress` is called with a phase and a count.
+    /// clients until [`Remover::open_scope`]. `progress` is called with a phase and a count.
     pub fn open(
         root: StoreRoot,
         settings: &StoreSettings,
@@ -107,7 +107,7 @@ impl Store {
     }
 
     /// Like [`Store::open`], but nothing expires or is evicted in the background until `Keeper::start_keeper`.
-    /// After a crash, the trash is not counted until [`Store::collect_trash`].
+    /// After a crash, the trash is not counted until [`Remover::empty_trash`].
     pub(crate) fn open_without_background_work(
         root: StoreRoot,
         settings: &StoreSettings,

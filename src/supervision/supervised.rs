@@ -26,7 +26,7 @@ pub(crate) fn take_connection(handed: ConnectionInfo, mountpoint: &Path) -> Resu
     rustix::stdio::dup2_stdin(dev_null()?).map_err(failed)?;
     // The first daemon starts before the mount exists. Later daemons find a live mount, or a dead mount to replace.
     let is_mounted = mountinfo::fencefs_at(mountpoint)?.is_some();
-    Ok(handed.take_over_at_mountpoint(kept, Some(mountpoint))?.with_existing_mount(is_mounted))
+    Ok(handed.take(kept, Some(mountpoint))?.with_existing_mount(is_mounted))
 }
 
 /// Opens the memfd called `name` that this daemon's supervisor keeps. One of 0.8.0 lacks the newer ones.

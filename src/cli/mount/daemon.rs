@@ -226,9 +226,9 @@ impl Daemon<'_> {
         let at = (&*self.place.mountpoint, dead_mounts_connection_or_detach(self.place)?);
         let settings = args.mount_settings(is_root());
         let loops = args.event_loops.map(usize::from);
-        let mount = self.reporter.with_progress(|| {
-            Mount::with_idmap_and_event_loops(removals, at, &settings, takeover, args.allow_idmap, loops)
-        })?;
+        let mount = self
+            .reporter
+            .with_progress(|| Mount::new(removals, at, &settings, takeover, args.allow_idmap, loops))?;
         mount.set_direct_io(args.direct_io);
         mount.set_uncached_writes(args.uncached_writes);
         mount.set_defers_temp_files(args.defer_temp_files);

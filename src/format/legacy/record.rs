@@ -8,9 +8,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{
-    FieldReader, ParseFailure, ReadAt, Span, pread_from_slice, split_io_error_from_malformed,
-};
+use super::fields::{FieldReader, ParseFailure, ReadAt, Span, split_io_error_from_malformed};
 use super::malformed::{MAX_FIELDS, Malformed};
 use super::storage_key::{MAX_STORAGE_KEY_BYTES, StorageKey};
 
@@ -40,7 +38,8 @@ pub fn locate(file: &fs::File) -> io::Result<Result<Record, Malformed>> {
 /// Like [`locate`], for a record that is in memory.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn locate_bytes(bytes: &[u8]) -> Result<Record, Malformed> {
-    let found = read_record(&|buf, at| Ok(pread_from_slice(bytes, buf, at)), bytes.len() as u64);
+    let found =
+        read_record(&|buf, at| Ok(super::fields::pread_from_slice(bytes, buf, at)), bytes.len() as u64);
     split_io_error_from_malformed(found).expect("memory does not fail")
 }
 

@@ -218,8 +218,9 @@ impl Mount {
         move || files.mount_facts(&crate::scope::Audience::Store)
     }
 
-    /// Like [`Mount::new`], with the options `--allow-idmap` and `--event-loops`.
-    pub(crate) fn with_idmap_and_event_loops(
+    /// Mounts a store at `mountpoint`, or serves the connection of `takeover`. If `replaced` names the connection of a dead
+    /// mount there, the new mount takes its place. The mount is live when this returns.
+    pub(crate) fn new(
         removals: Arc<Removals>,
         (mountpoint, replaced): (&Path, Option<u32>),
         settings: &MountSettings,

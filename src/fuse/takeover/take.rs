@@ -82,12 +82,10 @@ pub struct Takeover {
 }
 
 impl ConnectionInfo {
-    /// Like [`ConnectionInfo::take`]. With a `mountpoint` it also works before Linux 6.16, by invalidating inode by inode.
-    pub(crate) fn take_over_at_mountpoint(
-        self,
-        kept: OwnedFd,
-        mountpoint: Option<&Path>,
-    ) -> Result<Takeover> {
+    /// Clones a descriptor of the connection `kept`, and invalidates the kernel's cache. Call this before the store is
+    /// opened, so that no change in the store can leave an outdated entry in that cache. With a `mountpoint` it also works
+    /// before Linux 6.16, by invalidating inode by inode.
+    pub(crate) fn take(self, kept: OwnedFd, mountpoint: Option<&Path>) -> Result<Takeover> {
         let own = device::clone_connection(kept.as_fd())?;
         let known = OpenOptions::new().read(true).write(true).open(&self.known);
         let known = known.map_err(|e| {

@@ -3,6 +3,7 @@
 use super::room::{KIB, of_size};
 use super::*;
 use crate::config::TenantEviction;
+#[cfg(feature = "failpoints")]
 use crate::store::Writer;
 
 fn kib(length: usize) -> Vec<u8> {

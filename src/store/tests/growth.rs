@@ -9,6 +9,7 @@ use super::room::{KIB, VALUE, of_size};
 use super::*;
 use crate::config::Quota;
 use crate::os::{self, XattrMode};
+#[cfg(feature = "failpoints")]
 use crate::store::Writer;
 use crate::store::space::allocator::growth::Allocation;
 

@@ -1,7 +1,6 @@
 //! Makes symbolic links, unlinks values, and frees the name of an expired value.
 
 use super::NamespaceEditor;
-use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
 use crate::os::Timespec;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::NamespaceEditor;
-use crate::at_once::require_blocking_allowed;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;

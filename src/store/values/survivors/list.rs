@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::Survivors;
 use super::adopted::FuseInodesHoldingFileOpen;
 use super::descriptors::OpenFile;
+use crate::config::Durability;
 use crate::error::Result;
 use crate::format::layout;
 use crate::os;
@@ -232,12 +233,11 @@ impl Survivors {
             return self.base.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).map(drop);
         }
         // No sync: no file stays open through a power loss, and a start without the last stop's list scans the store.
-        let is_durable = false;
         write_root_file(
             &self.base.root.dir,
             layout::OPEN_FILES_HINT_FILE,
             &serde_json::to_vec(list).unwrap_or_default(),
-            is_durable,
+            Durability::Rename,
         )
     }
 }
