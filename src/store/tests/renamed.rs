@@ -189,6 +189,25 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
 /// While the records of a renamed directory cannot be moved to their new keys, they are still served, changed and
 /// deleted where they are, and their old names cannot be reused.
 #[test]
+fn a_stat_keeps_the_charge_for_a_copy_that_a_rename_has_left() {
+    let bench = rig();
+    let _scenario = FailScenario::setup();
+    bench.stop_periodic_threads();
+    fail::cfg("rename.follow", "return").unwrap();
+    rename(&bench, b"from", b"to").unwrap();
+    let id = bench.records.child(dir(&bench, b"to"), b"k").unwrap();
+    let (tenant_epoch, place) = bench.records.tenant_epoch_and_record_path(id).unwrap();
+    let counted = || bench.index.lock().counted_bytes(id);
+    let own_bytes = counted();
+    assert!(bench.index.lock().charge_for_obsolete_record(id, &place, &place.key, 80).unwrap());
+    assert_eq!(counted(), own_bytes + 80 * 512);
+    bench.tree.attr(id).unwrap().unwrap();
+    assert_eq!(counted(), own_bytes + 80 * 512);
+    bench.records.delete_rename_leftover_record(&tenant_epoch, &place).unwrap();
+    assert_eq!(counted(), own_bytes);
+}
+
+#[test]
 fn records_that_have_yet_to_follow_are_as_good_as_others() {
     let mut bench = rig();
     let _scenario = FailScenario::setup();

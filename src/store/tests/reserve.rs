@@ -211,20 +211,6 @@ fn a_leaving_victim_takes_its_shadow_from_the_reserve() {
     assert_eq!(index.usage_being_evicted(None).bytes, 2 * VALUE_BYTES);
 }
 
-#[test]
-fn a_stat_keeps_the_charge_for_a_copy_that_a_rename_has_left() {
-    let bench = of_size(1024);
-    let id = put(&bench, b"k", b"value").unwrap();
-    let (tenant_epoch, place) = bench.records.tenant_epoch_and_record_path(id).unwrap();
-    let own_bytes = bench.index.lock().counted_bytes(id);
-    let copy = crate::key::Key::new(&b"copy"[..]).unwrap();
-    assert!(bench.index.lock().charge_for_obsolete_record(id, &place, &copy, 80).unwrap());
-    bench.tree.attr(id).unwrap().unwrap();
-    assert_eq!(bench.index.lock().counted_bytes(id), own_bytes + 80 * 512);
-    bench.records.delete_rename_leftover_record(&tenant_epoch, &place).unwrap();
-    assert_eq!(bench.index.lock().counted_bytes(id), own_bytes);
-}
-
 /// The store has room for 400 keys, so each MiB of a tenant's quota or reserve is a share of 25.
 #[test]
 fn the_tenant_that_is_furthest_above_its_share_of_the_keys_gives_them_up() {
