@@ -19,6 +19,7 @@ use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::{Scheduled, SchedulingPlan};
 use crate::fuse::shared::Shared;
 use crate::fuse::writes::state::{FlushFacts, SizeAndMtimeSample, WriteAction, WriteEvent, WriteState};
+use crate::key::is_temporary_name;
 use crate::os::{self, Attr};
 use crate::store::NodeId;
 use crate::store::Store;
@@ -238,11 +239,15 @@ impl FileCloser {
             || self.store.records.is_pinned(id)
     }
 
-    /// Whether a failing drive could bring back content that this handle has written over.
+    /// Whether a failing drive could bring back content that this handle has written over. A temporary file is no value
+    /// yet, and an engine that writes it in layers must not wait for a sync of each.
     fn may_lose_overwrite(&self, handle: &Handle) -> bool {
         let Some(before) = handle.mtime_before_overwrite else { return false };
         let mtime = || handle.file.file_after_write_blocking().metadata()?.modified();
-        self.store.horizon.may_lose_changes_with_drive() && mtime().is_ok_and(|now| now != before)
+        let place = || self.store.records.last_parent_and_name(handle.open.node);
+        self.store.horizon.may_lose_changes_with_drive()
+            && place().is_ok_and(|(_, name)| !is_temporary_name(&name))
+            && mtime().is_ok_and(|now| now != before)
     }
 
     /// Whether a close may take long, so that it must run on the pool. `attr` is that of the handle's file, if known.
