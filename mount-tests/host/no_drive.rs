@@ -114,6 +114,16 @@ fn a_drive_that_forgets_its_last_changes_brings_nothing_back() {
     );
 }
 
+/// The reload puts the directories into the outline, and the crash comes before its next update.
+#[test]
+fn a_crash_as_the_drive_fails_brings_no_directory_back() {
+    without_drive(
+        r#"bare; mkdir -p $M/{removed,moved/inner,stays} $R/gone; sync $M; $F reload $R
+           rmdir $M/removed $R/gone; mv $M/{moved,aside}; forget crash
+           [ "$(echo $(cd $R; find * -type d | sort))" = 'default default/aside default/aside/inner default/stays' ]; $F umount $R"#,
+    );
+}
+
 #[test]
 fn a_drive_that_forgets_its_last_changes_undoes_no_edit_and_opens_no_value() {
     without_drive(

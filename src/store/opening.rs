@@ -79,6 +79,7 @@ pub(in crate::store) fn mark_open_and_build_shared_parts(
         run_state,
         counters: Arc::new(Counters::starting_now()),
         settings: settings.clone(),
+        on_directory_gone: Default::default(),
         root: Arc::new(root),
     });
     Ok((

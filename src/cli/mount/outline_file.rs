@@ -34,13 +34,20 @@ pub(super) struct OutlineFile {
     last: Mutex<Arc<Outline>>,
     /// The outline of tenants and directories that this process has last saved in the store.
     saved: Mutex<Arc<Outline>>,
+    /// The lines that follow the outline in the memfd, each with the time at which its directory went.
+    gone: Mutex<Vec<(Instant, String)>>,
 }
 
 impl OutlineFile {
     /// Opens the supervisor's memfd. Returns `None` if this process's parent does not keep it.
     pub(super) fn of_supervisor() -> Option<Arc<OutlineFile>> {
         let file = supervised::supervisor_memfd(memory::STORE_OUTLINE_MEMFD)?;
-        Some(Arc::new(OutlineFile { file, last: Mutex::default(), saved: Mutex::default() }))
+        Some(Arc::new(OutlineFile {
+            file,
+            last: Mutex::default(),
+            saved: Mutex::default(),
+            gone: Mutex::default(),
+        }))
     }
 
     /// Reads the outline of the store's tenants and directories. It is empty if no daemon has written a complete one.
@@ -51,20 +58,41 @@ impl OutlineFile {
     }
 
     pub(super) fn write(&self, outline: Outline) {
+        self.write_as_of(Instant::now(), outline);
+    }
+
+    /// Replaces the outline by one whose building `began` then, and so may have directories that went since.
+    fn write_as_of(&self, began: Instant, outline: Outline) {
         let mut last = self.last.lock();
-        if **last == outline {
+        let mut gone = self.gone.lock();
+        if **last == outline && gone.is_empty() {
             return;
         }
-        match self.file.write_all_at(&outline.to_json(), 0) {
+        gone.retain(|(at, _)| *at >= began);
+        let mut bytes = outline.to_json();
+        bytes.extend(gone.iter().flat_map(|(_, line)| line.bytes()));
+        match self.file.write_all_at(&bytes, 0).and_then(|()| self.file.set_len(bytes.len() as u64)) {
             Ok(()) => *last = Arc::new(outline),
             Err(e) => log::warn!("cannot save the list of tenants and directories for a stand-in: {e}"),
         }
     }
 
+    /// Appends the line for a directory that is gone, so that a crash before the next update does not bring it back.
+    fn note_gone(&self, line: String) {
+        let mut gone = self.gone.lock();
+        let appended =
+            self.file.metadata().and_then(|file| self.file.write_all_at(line.as_bytes(), file.len()));
+        if let Err(e) = appended {
+            log::warn!("a removed directory may return if the daemon crashes now: {e}");
+        }
+        gone.push((Instant::now(), line));
+    }
+
     pub(super) fn update(&self, store: &Store, uses_disk: bool) {
         let uses_disk = uses_disk && !store.disk.is_disk_failed();
         let last = Arc::clone(&self.last.lock());
-        self.write(store.stand_in.build_outline(&last, uses_disk));
+        let began = Instant::now();
+        self.write_as_of(began, store.stand_in.build_outline(&last, uses_disk));
         if uses_disk {
             self.save_in_store_if_changed(store);
         }
@@ -98,6 +126,10 @@ impl OutlineFile {
         removals: &Removals,
         serves: impl Fn() -> bool + Send + 'static,
     ) -> Result<()> {
+        let file = Arc::clone(&self);
+        removals.store().on_directory_gone.get_or_init(|| {
+            Box::new(move |tenant, key| file.note_gone(Outline::line_for_gone_directory(tenant, key)))
+        });
         let store = Arc::downgrade(removals.store());
         let outcomes = removals.outcomes();
         spawn(THREAD_NAME, move || {

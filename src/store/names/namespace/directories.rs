@@ -49,9 +49,11 @@ impl NamespaceEditor {
             .child(parent, name)
             .ok_or_else(|| Error::new(Kind::NotFound, "no such directory"))?;
         self.records.flush_deletions()?;
+        let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         let went = self.records.remove_dir_if(id, |index| index.child(parent, name) == Some(id))?;
         // Finish the deferred deletions from Mooncake's files again: the directory's last key may have been evicted since.
         if went {
+            self.base.report_directory_gone(&tenant_epoch.tenant, Some(&place.key));
             self.records.flush_deletions()
         } else {
             Err(Error::new(Kind::NotFound, "no such directory any more"))

@@ -110,6 +110,9 @@ impl NamespaceEditor {
             let renamed = self.rename_under_key_locks(&rename, opener);
             if renamed.is_ok() {
                 self.retarget_staged_values(tenant_epoch, from, to, how);
+                if rename.is_directory() && rename.exchange_partner().is_none() {
+                    self.base.report_directory_gone(&tenant_epoch.tenant, Some(&old.key));
+                }
             }
             drop(keys);
             self.start_moving_renamed_records(&rename);

@@ -233,6 +233,7 @@ impl TenantEditor {
                 // then fail as stale, instead of waiting.
                 tenant_epoch.fence.open(Epoch(u64::MAX));
                 self.forget_tenant(&tenant_epoch);
+                self.base.report_directory_gone(&tenant_epoch.tenant, None);
             }
             Err(_) => tenant_epoch.fence.unhold(),
         }

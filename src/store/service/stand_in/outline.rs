@@ -73,9 +73,12 @@ impl Outline {
     /// Whether the outline has the directory `name` in a tenant's directory `parent`.
     pub(super) fn has_directory(&self, tenant: &Tenant, parent: &Key, name: &[u8]) -> bool {
         let above = parent.path().into_iter().flatten();
-        let names = [tenant.as_str().as_bytes()].into_iter().chain(above).chain([name]);
-        let path: String = names.flat_map(|name| ["/".to_owned(), encode(name)]).collect();
-        self.directories.contains_key(&path)
+        self.directories.contains_key(&path_of(tenant, above.chain([name])))
+    }
+
+    /// The line that, appended to the JSON form, takes a directory and all below it out of the outline.
+    pub(crate) fn line_for_gone_directory(tenant: &Tenant, key: Option<&Key>) -> String {
+        format!("\n{}\n", path_of(tenant, key.and_then(Key::path).into_iter().flatten()))
     }
 
     pub(super) fn has_pin_at_or_below(&self, tenant: &Tenant, key: &Key) -> bool {
@@ -178,9 +181,19 @@ impl Outline {
     }
 
     /// Parses the JSON form, ignoring trailing bytes left from a longer text. Incomplete JSON gives an empty result.
+    /// Each further line is the path of a directory that is gone.
     pub(crate) fn parse(text: &[u8]) -> Outline {
         let first = serde_json::Deserializer::from_slice(text).into_iter().next();
-        first.and_then(|parsed| parsed.ok()).unwrap_or_default()
+        let mut outline: Outline = first.and_then(|parsed| parsed.ok()).unwrap_or_default();
+        for gone in String::from_utf8_lossy(text).lines().skip(1).filter(|line| line.starts_with('/')) {
+            outline.directories.remove(gone);
+            // `0` follows `/` in ASCII, so this range holds exactly the paths below the directory.
+            outline
+                .directories
+                .extract_if(format!("{gone}/")..format!("{gone}0"), |_, _| true)
+                .for_each(drop);
+        }
+        outline
     }
 
     pub(crate) fn to_json(&self) -> Vec<u8> {
@@ -233,6 +246,11 @@ impl Outline {
             earlier_stores: self.earlier_stores.clone(),
         }))
     }
+}
+
+fn path_of<'a>(tenant: &'a Tenant, below: impl Iterator<Item = &'a [u8]>) -> String {
+    let names = [tenant.as_str().as_bytes()].into_iter().chain(below);
+    names.flat_map(|name| ["/".to_owned(), encode(name)]).collect()
 }
 
 fn pin_digest(tenant: &Tenant, path: &[u8]) -> u64 {
