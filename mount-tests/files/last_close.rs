@@ -241,6 +241,23 @@ fn an_overwrite_that_cannot_be_stored_fails_at_its_write() {
     });
 }
 
+/// A block beyond the file's end stands for one of its extent tree, which the disk may add at any moment.
+#[test]
+fn a_block_that_holds_no_data_hides_no_write_from_the_quota() {
+    each(|m| {
+        m.shell(&format!("mkdir $R/t; {BINARY} quota $R --tenant t 1MiB; echo old > $R/t/k")).ok();
+        let mut a = m.peer();
+        a.run(
+            "import ctypes
+fd, KEEP_SIZE = os.open(R + '/t/k', os.O_WRONLY | os.O_TRUNC), 1
+assert ctypes.CDLL(None).fallocate(fd, KEEP_SIZE, ctypes.c_long(4 << 20), ctypes.c_long(4096)) == 0",
+        );
+        assert_eq!(a.error("[os.write(fd, b'v' * 4096) for _ in range(300)]"), "EDQUOT");
+        assert_eq!(a.error("os.close(fd)"), "EDQUOT");
+        assert_eq!(a.run("read(R + '/t/k') == b'old\\n'"), true);
+    });
+}
+
 #[test]
 fn a_new_key_that_cannot_be_stored_fails_at_its_write() {
     each(|m| {

@@ -26,10 +26,11 @@ pub(crate) struct StagedGrowth {
 }
 
 /// The most that a file with `attr` allocates after a write of `bytes` at `offset`. `None` if the write needs no new space.
+/// A write past the end always counts, since the allocated blocks include some that hold no data, such as an extent tree.
 fn grown_bytes_after_write(attr: &Attr, offset: u64, bytes: u64) -> Option<u64> {
     let end = offset.saturating_add(bytes).max(attr.size_bytes);
-    Some(attr.allocated_bytes().saturating_add(bytes).min(end))
-        .filter(|needed| *needed > attr.allocated_bytes())
+    let needed = attr.allocated_bytes().saturating_add(bytes).min(end);
+    (end > attr.size_bytes || needed > attr.allocated_bytes()).then_some(needed)
 }
 
 /// What a file with `attr` allocates once the part of `range` beyond its end is written. A hole before that takes no space.
@@ -114,7 +115,7 @@ impl SpaceAllocator {
         }
     }
 
-    /// Checks a write of `bytes` at `offset` to the file of a staged value. A write into allocated space needs no room.
+    /// Checks a write of `bytes` at `offset` to the file of a staged value.
     /// Returns the most that the file then allocates, if it grows.
     pub(crate) fn check_space_for_staged_write(
         &self,
