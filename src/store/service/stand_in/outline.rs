@@ -3,6 +3,7 @@
 //! A stand-in store, or a store on a new drive, begins with the last store's outline, so that programs find their paths.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::ops::Range;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -187,11 +188,7 @@ impl Outline {
         let mut outline: Outline = first.and_then(|parsed| parsed.ok()).unwrap_or_default();
         for gone in String::from_utf8_lossy(text).lines().skip(1).filter(|line| line.starts_with('/')) {
             outline.directories.remove(gone);
-            // `0` follows `/` in ASCII, so this range holds exactly the paths below the directory.
-            outline
-                .directories
-                .extract_if(format!("{gone}/")..format!("{gone}0"), |_, _| true)
-                .for_each(drop);
+            outline.directories.extract_if(paths_below(gone), |_, _| true).for_each(drop);
         }
         outline
     }
@@ -227,8 +224,7 @@ impl Outline {
             let known = self.directories.get(&path).and_then(|it| it.tenant.as_ref());
             let epoch = known.map(|known| known.epoch.clone()).unwrap_or_default();
             if !epoch.is_empty() && top.stat(&epoch)?.is_some() {
-                // `0` follows `/` in ASCII, so this range holds exactly the paths below the tenant.
-                let below = self.directories.range(format!("{path}/")..format!("{path}0"));
+                let below = self.directories.range(paths_below(&path));
                 directories.extend(below.map(|(path, directory)| (path.clone(), directory.clone())));
             }
             let mut directory = DirectorySettings::read_root_or_tenant_permissions(&top)?;
@@ -251,6 +247,11 @@ impl Outline {
 fn path_of<'a>(tenant: &'a Tenant, below: impl Iterator<Item = &'a [u8]>) -> String {
     let names = [tenant.as_str().as_bytes()].into_iter().chain(below);
     names.flat_map(|name| ["/".to_owned(), encode(name)]).collect()
+}
+
+/// The range that holds exactly the paths below `path`, since `0` follows `/` in ASCII.
+fn paths_below(path: &str) -> Range<String> {
+    format!("{path}/")..format!("{path}0")
 }
 
 fn pin_digest(tenant: &Tenant, path: &[u8]) -> u64 {
