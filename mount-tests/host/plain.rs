@@ -76,6 +76,7 @@ fn it_leaves_room_on_a_filesystem_that_has_other_files() {
            $F mount $S $R; whole=$(shown quota_bytes); [ $whole = $(( $(df --output=size -B1 disk | tail -1) * 9 / 10 )) ]; $F umount $R
            fallocate -l 50M disk/other; room=$(free)
            $F mount $S $R; quota=$(shown quota_bytes); (( quota > room * 7 / 10 )); (( quota < room * 85 / 100 ))
+           kept=$(shown min_free_bytes); (( kept > room / 11 )); (( kept < room / 9 )); fails 0 'kept free +[0-9.]+ MiB' $F status $R
            fails 0 '^0 problems' $F doctor $R
            fallocate -l 20M disk/later; fill a
            timeout 60 sh -c "until [ \$(df --output=avail -B1 disk | tail -1) -gt $(( room / 10 + (4 << 20) )) ]; do sleep 0.05; done"

@@ -107,6 +107,7 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
         last_error: of_store.last_error,
         last_error_ms: of_store.last_error_ms,
         quota_bytes: of_store.quota_bytes,
+        min_free_bytes: of_store.min_free_bytes,
         used_bytes: Some(of_store.used_bytes),
         staged_bytes: Some(of_store.staged_bytes),
         pinned_bytes: of_store.pinned_bytes,

@@ -98,6 +98,8 @@ pub(crate) struct Status {
 
     /// The store's quota.
     pub(crate) quota_bytes: u64,
+    /// The space that stays free on the drive for other programs: `--min-free`, or what a mount without `--size` chose.
+    pub(crate) min_free_bytes: u64,
     /// The space that is in use.
     pub(crate) used_bytes: Option<u64>,
     /// The size of the values that are still being written. An existing value that is edited in place counts

@@ -216,6 +216,7 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
     let when = ago(status.last_error_ms).map_or(String::new(), |ago| format!(" ({ago} ago)"));
     row("last error", printable_line(&status.last_error).map(|e| e + &when));
     row("used", status.used_bytes.map(|used| format_usage(used, status.quota_bytes)));
+    row("kept free", if_any(status.min_free_bytes).map(format_size));
     row("keys", status.keys.map(|n| n.to_string()));
     let directories = |n| format!("{n} ({})", format_size(status.directory_bytes));
     row("directories", if_any(status.directories).map(directories));

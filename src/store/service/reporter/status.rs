@@ -120,6 +120,8 @@ pub struct StoreStatus {
     pub pinned_bytes: u64,
     /// Records that failed validation since the store was opened.
     pub quarantined: u64,
+    /// The bytes that stay free on the disk for other programs.
+    pub min_free_bytes: u64,
     /// The longest key that the default tenant can have.
     pub longest_key_bytes: usize,
     /// The highest epoch of any tenant, which is the generation of the latest applied removal.
@@ -241,6 +243,7 @@ impl StatusReporter {
             staged_bytes: self.base.writes.staged_bytes(),
             pinned_bytes: index.pinned_bytes(),
             quarantined: count(&|it| &it.quarantined),
+            min_free_bytes: self.base.disk.min_free_bytes(),
             longest_key_bytes: self.base.disk.max_key_bytes(&Tenant::default_tenant()),
             generation: tenants.iter().map(|t| t.epoch).max().unwrap_or(0),
             last_error,
