@@ -4,6 +4,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Instant;
 
+use fuser::INodeNo;
 use lru::LruCache;
 
 use super::writes::ticket::{RetriedCallKind, RetryRouteToInode};
@@ -12,6 +13,18 @@ use crate::os::idmap::{self, ContainerMountNamespace, UNKNOWN_ID};
 use crate::os::process::{self, FileClosingThread, OpenStatmFile, Process, ThreadInfo};
 use crate::store::Opener;
 use crate::sync::Mutex;
+
+/// A request for which the kernel has locked directories.
+#[derive(Clone, Copy)]
+pub(in crate::fuse) struct DirectoryLockingRequest {
+    pub(in crate::fuse) who: Caller,
+    /// The locked directories: the same one twice, or the two of a rename.
+    pub(in crate::fuse) dirs: [INodeNo; 2],
+    /// False if the request is a retry already, since the kernel retries a call only once.
+    pub(in crate::fuse) may_retry: bool,
+    /// The request that the kernel sends when it retries after ESTALE and the name then exists: OPEN for a CREATE.
+    pub(in crate::fuse) call: RetriedCallKind,
+}
 
 /// The credentials and the thread of a request.
 #[derive(Debug, Clone, Copy)]

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::retry::tickets::Tickets;
+use crate::fuse::retry::{Retried, Retrier};
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::shared::Shared;
@@ -22,7 +22,7 @@ use crate::store::Store;
 pub(super) struct AttributeEditor {
     virtual_files: Arc<VirtualFiles>,
     scheduler: Arc<RequestScheduler>,
-    tickets: Arc<Tickets>,
+    retrier: Arc<Retrier>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     shared: Arc<Shared>,
@@ -35,20 +35,26 @@ impl Scheduled for AttributeEditor {
     }
 }
 
+impl Retried for AttributeEditor {
+    fn retrier(&self) -> &Arc<Retrier> {
+        &self.retrier
+    }
+}
+
 impl AttributeEditor {
     pub(super) fn new(
         store: &Arc<Store>,
         shared: &Arc<Shared>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
-        tickets: &Arc<Tickets>,
+        retrier: &Arc<Retrier>,
         scheduler: &Arc<RequestScheduler>,
         virtual_files: &Arc<VirtualFiles>,
     ) -> Arc<Self> {
         Arc::new(AttributeEditor {
             virtual_files: Arc::clone(virtual_files),
             scheduler: Arc::clone(scheduler),
-            tickets: Arc::clone(tickets),
+            retrier: Arc::clone(retrier),
             access: Arc::clone(access),
             view: Arc::clone(view),
             shared: Arc::clone(shared),

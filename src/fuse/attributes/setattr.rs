@@ -87,7 +87,7 @@ impl AttributeEditor {
         };
         let answer = move |editor: &Arc<Self>, reply: ReplyAttr, done| {
             let Ok(AttrWithTtl { attr, ttl }) = done else { return reply.answer(done) };
-            editor.tickets.end_retry(who);
+            editor.retrier.end_retry(who);
             let attr = editor.view.attr_keeping_length_of_open_inode(id, attr, size.is_some());
             let key = editor.key_with_stale_kernel_entry(id, &set);
             let later = Arc::clone(editor);
@@ -118,7 +118,7 @@ impl AttributeEditor {
         } else {
             self.scheduler.closing_writes_at_name(who, id, None)
         };
-        self.scheduler.schedule_on_node(
+        self.retrier.schedule_on_node(
             self,
             who,
             id,

@@ -119,7 +119,7 @@ impl AttributeEditor {
             name.as_ref().map_or_else(|| editor.xattr_names(who, id), |name| editor.xattr(who, id, name))
         };
         // This may wait for the disk, since a directory's record may have to be created first.
-        self.scheduler.schedule_on_node(
+        self.retrier.schedule_on_node(
             self,
             who,
             id,
@@ -146,9 +146,9 @@ impl AttributeEditor {
             editor.apply_to_current_value_of_key(who, id, |id| change(editor, id))
         };
         let answer = move |editor: &Arc<Self>, reply: ReplyEmpty, done: Result<()>| {
-            reply.answer(done.inspect(|()| editor.tickets.end_retry(who)));
+            reply.answer(done.inspect(|()| editor.retrier.end_retry(who)));
         };
-        self.scheduler.schedule_on_node(
+        self.retrier.schedule_on_node(
             self,
             who,
             id,

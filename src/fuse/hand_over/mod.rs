@@ -407,9 +407,6 @@ impl HandOver {
         for (tid, flags) in self.shared.retries.opens_being_retried() {
             self.shared.inodes.journal_open_refused_with_estale(tid, flags.0);
         }
-        self.shared.gate.leave_held_opens_to_next_daemon(
-            &self.shared.inodes,
-            !kernel::is_feature_missing(FuseKernelFeature::Resend),
-        );
+        self.shared.gate.leave_held_opens_to_next_daemon(&self.shared.inodes);
     }
 }

@@ -67,7 +67,7 @@ use crate::fuse::access::permissions::ModeAndUmask;
 use crate::fuse::access::set_id;
 use crate::fuse::attributes::setattr::convert_fuse_time;
 use crate::fuse::attributes::xattr::classify_xattr_name;
-use crate::fuse::caller::Caller;
+use crate::fuse::caller::{Caller, DirectoryLockingRequest};
 use crate::fuse::cut_off::CAPABILITY_XATTR;
 use crate::fuse::lender::Lender;
 use crate::fuse::namespace::DirectoryEditor;
@@ -78,7 +78,6 @@ use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::{Answer, AttrWithTtl, errno};
 use crate::fuse::resolver::NameResolver;
 use crate::fuse::resolver::readdir_reply::ReaddirReply;
-use crate::fuse::retry::locked_dirs::DirectoryLockingRequest;
 use crate::fuse::scheduler::schedule::{SchedulingPlan, reply_with_result};
 use crate::fuse::stand_in::RequestTarget;
 use crate::fuse::takeover::gate::HeldRequestKind;
@@ -96,9 +95,9 @@ impl RequestGuard<'_> {
     /// The caller of a request for which the kernel has locked `dirs`.
     fn caller_with_locked_directories(&self, req: &Request, dirs: [INodeNo; 2]) -> DirectoryLockingRequest {
         let who = self.count_request_and_get_caller(req);
-        let may_retry = !self.tickets.is_caller_retrying(who);
+        let may_retry = !self.retrier.is_caller_retrying(who);
         DirectoryLockingRequest {
-            who: self.tickets.match_request_to_retry(who, RetriedCallKind::Other, NOWHERE),
+            who: self.retrier.match_request_to_retry(who, RetriedCallKind::Other, NOWHERE),
             dirs,
             may_retry,
             call: RetriedCallKind::Other,
@@ -107,7 +106,7 @@ impl RequestGuard<'_> {
 
     /// The caller of a request that is never part of the kernel's retry after ESTALE.
     fn caller_outside_retry(&self, req: &Request) -> Caller {
-        self.tickets.match_request_to_retry(
+        self.retrier.match_request_to_retry(
             self.count_request_and_get_caller(req),
             RetriedCallKind::Other,
             NOWHERE,
@@ -116,7 +115,7 @@ impl RequestGuard<'_> {
 
     /// The caller of a request about `ino`, which may be part of the kernel's retry after ESTALE.
     fn caller_of_possible_retry(&self, req: &Request, call: RetriedCallKind, ino: INodeNo) -> Caller {
-        self.tickets.match_request_to_retry(
+        self.retrier.match_request_to_retry(
             self.count_request_and_get_caller(req),
             call,
             self.shared.inodes.node_or_invalid_id(ino),
@@ -181,7 +180,7 @@ impl RequestGuard<'_> {
         });
         let plan = self.scheduler.plan_change_after_pending_closes(locked, &[&at]);
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.make_entry(locked.who, &at, &what, mode);
-        self.scheduler.schedule_request_that_locks_dirs(
+        self.retrier.schedule_request_that_locks_dirs(
             &self.directory_editor,
             locked,
             backlog.flatten(),
@@ -209,7 +208,7 @@ impl RequestGuard<'_> {
             ..self.scheduler.plan_change_after_pending_closes(locked, &[&name])
         };
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| remove(editor, locked.who, &name);
-        self.scheduler.schedule_request_that_locks_dirs(
+        self.retrier.schedule_request_that_locks_dirs(
             &self.directory_editor,
             locked,
             None,
@@ -481,7 +480,7 @@ impl Filesystem for Dispatcher {
             }
             Err(e) => reply.error(errno(&e)),
         };
-        fs.scheduler.schedule_request_that_locks_dirs(
+        fs.retrier.schedule_request_that_locks_dirs(
             &fs.directory_editor,
             locked,
             backlog,
@@ -518,7 +517,7 @@ impl Filesystem for Dispatcher {
             return fs.opener.refuse_open_unless_virus_scanner(
                 who,
                 NOWHERE,
-                fs.tickets.request_retry(who, NOWHERE),
+                fs.retrier.request_retry(who, NOWHERE),
                 reply,
             );
         }
@@ -583,7 +582,7 @@ impl Filesystem for Dispatcher {
         let create = move |reply| {
             opener.create(locked, name, ModeAndUmask::new(mode, umask), OpenFileFlags(flags), reply)
         };
-        fs.scheduler.serve_or_hold_create_in_hand_over(locked, reply, create);
+        fs.retrier.serve_or_hold_create_in_hand_over(locked, reply, create);
     }
 
     fn tmpfile(

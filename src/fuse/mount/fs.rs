@@ -27,8 +27,8 @@ use crate::fuse::opener::FileOpener;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::report_disk_errors_to;
 use crate::fuse::resolver::NameResolver;
+use crate::fuse::retry::Retrier;
 use crate::fuse::retry::locked_dirs::DirectoryLockRetryTracker;
-use crate::fuse::retry::tickets::Tickets;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::shared::Shared;
 use crate::fuse::stand_in::StandInRequestFilter;
@@ -55,7 +55,7 @@ pub(in crate::fuse) struct Fs {
     pub(crate) closer: Arc<FileCloser>,
     pub(crate) io: Arc<FileIo>,
     pub(crate) scheduler: Arc<RequestScheduler>,
-    pub(crate) tickets: Arc<Tickets>,
+    pub(crate) retrier: Arc<Retrier>,
     pub(crate) publisher: Arc<ValuePublisher>,
     pub(crate) access: Arc<AccessControl>,
     pub(crate) view: Arc<NodeView>,
@@ -66,7 +66,7 @@ pub(in crate::fuse) struct Fs {
 }
 
 tables!(Fs { event_loops, stand_in, opener, lender, revoker, virtual_files, publisher, shared, store } except {
-    hand_over, resolver, directory_editor, attribute_editor, closer, io, scheduler, tickets, access, view, lookups, removals
+    hand_over, resolver, directory_editor, attribute_editor, closer, io, scheduler, retrier, access, view, lookups, removals
 });
 
 impl Fs {
@@ -103,23 +103,24 @@ impl Fs {
         let view = NodeView::new(&store, &shared, &lookups);
         let access = AccessControl::new(&store, &shared, &view);
         let publisher = ValuePublisher::new(&store, &shared);
-        let tickets = Tickets::new(&shared, &lookups, &view, &publisher);
-        let scheduler = RequestScheduler::new(&store, &shared, &view, &publisher, &tickets);
+        let retrier = Retrier::new(&store, &shared, &lookups, &view, &publisher);
+        let scheduler = RequestScheduler::new(&store, &shared, &view, &publisher);
         let io = FileIo::new(&store, &shared, &view, &publisher, &scheduler);
         let closer = FileCloser::new(&store, &shared, &publisher, &scheduler);
         let virtual_files = VirtualFiles::new(&store, &shared, &removals, &view, &access);
         let revoker = DescriptorRevoker::new(&store, &shared, &lookups, &view);
         let lender = Lender::new(&store, &shared, &view, &access, &scheduler, &virtual_files, &revoker);
         let attribute_editor =
-            AttributeEditor::new(&store, &shared, &view, &access, &tickets, &scheduler, &virtual_files);
-        let directory_editor = DirectoryEditor::new(&store, &shared, &view, &access, &publisher, &scheduler);
+            AttributeEditor::new(&store, &shared, &view, &access, &retrier, &scheduler, &virtual_files);
+        let directory_editor =
+            DirectoryEditor::new(&store, &shared, &view, &access, &publisher, &retrier, &scheduler);
         let resolver = NameResolver::new(
             &store,
             &shared,
             &lookups,
             &view,
             &access,
-            &tickets,
+            &retrier,
             &scheduler,
             &virtual_files,
             &revoker,
@@ -132,7 +133,7 @@ impl Fs {
             &view,
             &access,
             &publisher,
-            &tickets,
+            &retrier,
             &scheduler,
             &closer,
             &virtual_files,
@@ -159,7 +160,7 @@ impl Fs {
             closer,
             io,
             scheduler,
-            tickets,
+            retrier,
             publisher,
             access,
             view,

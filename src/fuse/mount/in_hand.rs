@@ -81,7 +81,7 @@ impl Dispatcher {
 
     /// DESTROY, which comes after the last request.
     pub(super) fn serve_destroy(&self) {
-        self.0.tickets.end_all_retries();
+        self.0.retrier.end_all_retries();
     }
 }
 

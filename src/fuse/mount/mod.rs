@@ -324,7 +324,7 @@ impl Mount {
                 &mount.fs.shared.cache,
                 Invalidator::new(&mount.session),
             )?;
-            mount.fs.tickets.adopt_previous_daemons_retries();
+            mount.fs.retrier.adopt_previous_daemons_retries();
             mount.fs.opener.adopt_earlier_daemons_open_inodes(mount.fs.stand_in.is_some())?;
         }
         if let Some((backings, first)) = mount.fs.opener.backing_id_registry().zip(first_backing_id) {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crate::fuse::access::AccessControl;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::publisher::ValuePublisher;
+use crate::fuse::retry::{Retried, Retrier};
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::shared::Shared;
@@ -18,6 +19,7 @@ use crate::store::Store;
 /// Serves the requests that change names, except CREATE.
 pub(super) struct DirectoryEditor {
     scheduler: Arc<RequestScheduler>,
+    retrier: Arc<Retrier>,
     publisher: Arc<ValuePublisher>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
@@ -31,6 +33,12 @@ impl Scheduled for DirectoryEditor {
     }
 }
 
+impl Retried for DirectoryEditor {
+    fn retrier(&self) -> &Arc<Retrier> {
+        &self.retrier
+    }
+}
+
 impl DirectoryEditor {
     pub(super) fn new(
         store: &Arc<Store>,
@@ -38,10 +46,12 @@ impl DirectoryEditor {
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
         publisher: &Arc<ValuePublisher>,
+        retrier: &Arc<Retrier>,
         scheduler: &Arc<RequestScheduler>,
     ) -> Arc<Self> {
         Arc::new(DirectoryEditor {
             scheduler: Arc::clone(scheduler),
+            retrier: Arc::clone(retrier),
             publisher: Arc::clone(publisher),
             access: Arc::clone(access),
             view: Arc::clone(view),

@@ -11,12 +11,11 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::ZERO_TTL;
 use crate::fuse::access::entry::{ParentInodeAndName, ResolvedEntryName};
 use crate::fuse::access::permissions::ModeAndUmask;
-use crate::fuse::caller::Caller;
+use crate::fuse::caller::{Caller, DirectoryLockingRequest};
 use crate::fuse::kernel_cache::ttl_if_kernel_can_invalidate;
 use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::open_files::pending_write::{PendingWrite, PendingWriteTable};
 use crate::fuse::open_files::table::OpenInode;
-use crate::fuse::retry::locked_dirs::DirectoryLockingRequest;
 use crate::fuse::scheduler::schedule::reply_with_result;
 use crate::fuse::writes::rules::{self, StagedOpenVerdict};
 use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
@@ -46,7 +45,7 @@ impl FileOpener {
                 mode,
             )
         };
-        self.scheduler.schedule_request_that_locks_dirs(
+        self.retrier.schedule_request_that_locks_dirs(
             self,
             locked,
             None,

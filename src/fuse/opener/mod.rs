@@ -25,7 +25,7 @@ use crate::fuse::closer::FileCloser;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::publisher::ValuePublisher;
-use crate::fuse::retry::tickets::Tickets;
+use crate::fuse::retry::{Retried, Retrier};
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::shared::Shared;
@@ -50,7 +50,7 @@ pub(super) struct FileOpener {
     virtual_files: Arc<VirtualFiles>,
     closer: Arc<FileCloser>,
     scheduler: Arc<RequestScheduler>,
-    tickets: Arc<Tickets>,
+    retrier: Arc<Retrier>,
     publisher: Arc<ValuePublisher>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
@@ -59,11 +59,17 @@ pub(super) struct FileOpener {
     store: Arc<Store>,
 }
 
-tables!(FileOpener { backings, inherited } except { attribute_editor, virtual_files, closer, scheduler, tickets, publisher, access, view, lookups, shared, store });
+tables!(FileOpener { backings, inherited } except { attribute_editor, virtual_files, closer, scheduler, retrier, publisher, access, view, lookups, shared, store });
 
 impl Scheduled for FileOpener {
     fn scheduler(&self) -> &RequestScheduler {
         &self.scheduler
+    }
+}
+
+impl Retried for FileOpener {
+    fn retrier(&self) -> &Arc<Retrier> {
+        &self.retrier
     }
 }
 
@@ -76,7 +82,7 @@ impl FileOpener {
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
         publisher: &Arc<ValuePublisher>,
-        tickets: &Arc<Tickets>,
+        retrier: &Arc<Retrier>,
         scheduler: &Arc<RequestScheduler>,
         closer: &Arc<FileCloser>,
         virtual_files: &Arc<VirtualFiles>,
@@ -92,7 +98,7 @@ impl FileOpener {
             virtual_files: Arc::clone(virtual_files),
             closer: Arc::clone(closer),
             scheduler: Arc::clone(scheduler),
-            tickets: Arc::clone(tickets),
+            retrier: Arc::clone(retrier),
             publisher: Arc::clone(publisher),
             access: Arc::clone(access),
             view: Arc::clone(view),

@@ -165,11 +165,11 @@ impl FileOpener {
     ) -> Result<OpenedFile> {
         match done {
             Ok(opened) if opened.node() != id => {
-                Err(self.tickets.request_retry_with_opened_file(who, id, Some(opened)))
+                Err(self.retrier.request_retry_with_opened_file(who, id, Some(opened)))
             }
-            Err(e) if e.kind() == Kind::Stale => Err(self.tickets.request_retry(who, id)),
+            Err(e) if e.kind() == Kind::Stale => Err(self.retrier.request_retry(who, id)),
             done => {
-                self.tickets.end_retry(who);
+                self.retrier.end_retry(who);
                 done
             }
         }

@@ -214,7 +214,7 @@ impl FileOpener {
                 });
                 match registered {
                     Ok(()) => Ok(opened),
-                    Err(e) => Err(e).inspect_err(|_| self.tickets.undo_reserved_open(Some(opened))),
+                    Err(e) => Err(e).inspect_err(|_| self.retrier.undo_reserved_open(Some(opened))),
                 }
             }
             OverwriteInodeChoice::Retry => Err(Error::stale_inode()),
@@ -277,7 +277,7 @@ impl FileOpener {
                 &overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(),
                 SHARED_INODE_READERS_TIMEOUT,
             );
-            opener.refuse_open_unless_virus_scanner(who, id, opener.tickets.request_retry(who, id), reply);
+            opener.refuse_open_unless_virus_scanner(who, id, opener.retrier.request_retry(who, id), reply);
         });
     }
 

@@ -57,7 +57,7 @@ impl FileOpener {
 
     /// Gives a virus scanner the content of an inode that is already open. For any other inode, the handle's reads fail.
     fn open_for_virus_scanner(self: &Arc<Self>, who: Caller, id: NodeId, reply: OpenReply) {
-        self.tickets.end_retry(who);
+        self.retrier.end_retry(who);
         let opened = self.publisher.count_inode_open(id, None).and_then(|open| {
             if let Some(writing) = open.staged_write() {
                 self.has_scanner.store(true, Ordering::Relaxed);

@@ -54,7 +54,7 @@ fn replace(fs: &TestFs, value: u32, renames: bool) {
 }
 
 fn open_inode(fs: &Arc<TestFs>, who: Caller, id: NodeId, flags: i32) -> Result<OpenedFile> {
-    let who = fs.tickets.match_request_to_retry(who, RetriedCallKind::Open(OpenFileFlags(flags)), id);
+    let who = fs.retrier.match_request_to_retry(who, RetriedCallKind::Open(OpenFileFlags(flags)), id);
     let op = OpenRequest { who, flags: OpenFileFlags(flags), reply: &OpenReply::Nobody };
     fs.opener.end_or_request_estale_retry(
         who,
@@ -162,7 +162,7 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
     replace(&fs, 0, false);
     let reader = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
     let overwrite = || {
-        fs.tickets.request_retry(
+        fs.retrier.request_retry(
             Caller { call: RetriedCallKind::Open(OpenFileFlags(flags)), ..writer },
             store::NOWHERE,
         );
@@ -249,7 +249,7 @@ fn who_comes_back_without_a_path_opens_his_descriptor_again() {
 #[test]
 fn a_value_that_was_given_up_is_not_for_who_was_sent_back_in_an_earlier_call() {
     let (_dir, fs) = quiet();
-    fs.tickets.request_retry(
+    fs.retrier.request_retry(
         Caller { call: RetriedCallKind::Open(OpenFileFlags(libc::O_RDONLY)), ..STRANGER },
         crate::store::NOWHERE,
     );

@@ -27,7 +27,7 @@ use crate::store::{NOWHERE, NodeId};
 
 impl NameResolver {
     pub(crate) fn lookup(self: &Arc<Self>, who: Caller, request: ParentInodeAndName, reply: ReplyEntry) {
-        self.scheduler.run_lookup_or_getattr_when_unblocked(
+        self.retrier.run_lookup_or_getattr_when_unblocked(
             self,
             who.tid,
             Some(request.parent),
@@ -151,7 +151,7 @@ impl NameResolver {
         dir: NodeId,
         name: &[u8],
     ) -> Result<AttrWithTtl> {
-        let Some(call) = self.tickets.begin_retry_lookup(who, dir, name) else {
+        let Some(call) = self.retrier.begin_retry_lookup(who, dir, name) else {
             return self.resolve(who, dir, name);
         };
         let at = EntryName::new(dir, name);
@@ -168,7 +168,7 @@ impl NameResolver {
             return self
                 .lookups
                 .with_raised_count(id, || self.view.attr_of_pending_write(id, &own))
-                .inspect(|_| self.tickets.end_retry_lookup(who, Some(at), Some(id), None));
+                .inspect(|_| self.retrier.end_retry_lookup(who, Some(at), Some(id), None));
         }
         let written = self.shared.writes.staged_under_name(dir, name);
         // Only the opener can open a held value by its name. Any other open misses, and with O_CREAT becomes a CREATE.
@@ -176,7 +176,7 @@ impl NameResolver {
             writing.state(WriteState::hides_old_value) && (flags.truncates() || !writing.is_opener(who))
         };
         if matches!(call, RetriedCallKind::Open(_)) && written.iter().any(hides) {
-            self.tickets.end_retry_lookup(who, Some(at), None, None);
+            self.retrier.end_retry_lookup(who, Some(at), None, None);
             return Ok(AttrWithTtl::uncached(negative_entry_attr()));
         }
         let own = PendingWriteTable::pick_overwrite_to_join(who, flags, &written)
@@ -197,7 +197,7 @@ impl NameResolver {
                 .inspect_err(|_| self.lookups.lower_count_and_clean_up(id, 1))
         };
         let kept_open = node.map(keep_open).transpose()?.flatten();
-        self.tickets.end_retry_lookup(who, (kind == RecordKind::File).then_some(at), node, kept_open);
+        self.retrier.end_retry_lookup(who, (kind == RecordKind::File).then_some(at), node, kept_open);
         Ok(seen)
     }
 
@@ -250,7 +250,7 @@ impl NameResolver {
                     .reader
                     .read_link(next)
                     .map_err(|e| if is_gone(&e) { Error::retryable_after_lost_race() } else { e }),
-                _ => Err(self.tickets.error_for_replaced_inode(who, id, e)),
+                _ => Err(self.retrier.error_for_replaced_inode(who, id, e)),
             }
         })
     }
@@ -262,7 +262,7 @@ impl NameResolver {
         fh: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        self.scheduler.run_lookup_or_getattr_when_unblocked(self, who.tid, None, move |resolver| {
+        self.retrier.run_lookup_or_getattr_when_unblocked(self, who.tid, None, move |resolver| {
             resolver.dispatch_getattr(who, ino, fh, reply)
         });
     }
@@ -308,7 +308,7 @@ impl NameResolver {
             reply,
             run,
             move |resolver, reply: ReplyAttr, got| {
-                reply.answer(got.map_err(|e| resolver.tickets.error_for_replaced_inode(who, id, e)));
+                reply.answer(got.map_err(|e| resolver.retrier.error_for_replaced_inode(who, id, e)));
             },
         );
     }
@@ -323,7 +323,7 @@ impl NameResolver {
         match self.shared.inodes.inherited().node_of_open_file(ino.0).map(|id| self.view.attr_of(id, who)) {
             Some(Ok(found)) => Ok(AttrWithTtl::uncached(FileAttr { ino, ..found.attr })),
             Some(Err(e)) if e.is_of_disk() => Err(e),
-            _ => Err(self.tickets.request_retry(who, NOWHERE)),
+            _ => Err(self.retrier.request_retry(who, NOWHERE)),
         }
     }
 

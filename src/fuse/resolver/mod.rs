@@ -12,7 +12,7 @@ use crate::fuse::cut_off::DescriptorRevoker;
 use crate::fuse::lender::Lender;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::retry::tickets::Tickets;
+use crate::fuse::retry::{Retried, Retrier};
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::shared::Shared;
@@ -26,7 +26,7 @@ pub(super) struct NameResolver {
     revoker: Arc<DescriptorRevoker>,
     virtual_files: Arc<VirtualFiles>,
     scheduler: Arc<RequestScheduler>,
-    tickets: Arc<Tickets>,
+    retrier: Arc<Retrier>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
@@ -40,6 +40,12 @@ impl Scheduled for NameResolver {
     }
 }
 
+impl Retried for NameResolver {
+    fn retrier(&self) -> &Arc<Retrier> {
+        &self.retrier
+    }
+}
+
 impl NameResolver {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
     pub(super) fn new(
@@ -48,7 +54,7 @@ impl NameResolver {
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
-        tickets: &Arc<Tickets>,
+        retrier: &Arc<Retrier>,
         scheduler: &Arc<RequestScheduler>,
         virtual_files: &Arc<VirtualFiles>,
         revoker: &Arc<DescriptorRevoker>,
@@ -60,7 +66,7 @@ impl NameResolver {
             revoker: Arc::clone(revoker),
             virtual_files: Arc::clone(virtual_files),
             scheduler: Arc::clone(scheduler),
-            tickets: Arc::clone(tickets),
+            retrier: Arc::clone(retrier),
             access: Arc::clone(access),
             view: Arc::clone(view),
             lookups: Arc::clone(lookups),

@@ -26,26 +26,13 @@ use std::time::{Duration, Instant};
 
 use fuser::INodeNo;
 
-use crate::fuse::caller::Caller;
+use crate::fuse::caller::DirectoryLockingRequest;
 use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::store::{NodeId, WorkBeforeMkdirOrRename};
 use crate::sync::Mutex;
 
 /// How long the kernel's retry is awaited after an ESTALE or a wait. It never comes if the second path walk fails.
 pub(in crate::fuse) const EXPECTED_RETRY_LIFETIME: Duration = Duration::from_secs(5);
-
-/// A request for which the kernel has locked directories.
-#[derive(Clone, Copy)]
-pub(in crate::fuse) struct DirectoryLockingRequest {
-    pub(in crate::fuse) who: Caller,
-    /// The locked directories: the same one twice, or the two of a rename.
-    pub(in crate::fuse) dirs: [INodeNo; 2],
-    /// False if the request is a retry already, since the kernel retries a call only once.
-    pub(in crate::fuse) may_retry: bool,
-    /// The request that the kernel sends when it retries after ESTALE and the name then exists: OPEN for a CREATE.
-    pub(in crate::fuse) call: RetriedCallKind,
-}
 
 pub(in crate::fuse) enum RequestWaitCause {
     /// A removal is under way, and blocks changes in this directory's tenant.

@@ -1,48 +1,20 @@
-//! `Tickets` issues and ends *retry tickets*, by which the daemon recognises a thread's retry after ESTALE. It
-//! owns their timer, and is the only component that adds or drops a ticket in `RetryTable`.
+//! Issues and ends *tickets*, by which the daemon recognises a thread's retry after ESTALE.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use super::Retrier;
 use crate::error::Error;
 use crate::fuse::caller::Caller;
-use crate::fuse::lookup_counts::LookupCounter;
-use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::opened::OpenedFile;
-use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::retry::table::{ESTALE_RETRY_TIMEOUT, ValueKeptOpenForRetry};
-use crate::fuse::shared::Shared;
 use crate::fuse::writes::state::WriteAction;
 use crate::fuse::writes::ticket::{RetriedCallKind, RetryRouteToInode, Ticket};
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::store::{self, NodeId};
 
-/// Follows each system call that got ESTALE through the kernel's single retry.
-pub(in crate::fuse) struct Tickets {
-    is_timer_set: AtomicBool,
-    publisher: Arc<ValuePublisher>,
-    view: Arc<NodeView>,
-    lookups: Arc<LookupCounter>,
-    shared: Arc<Shared>,
-}
-
-impl Tickets {
-    pub(in crate::fuse) fn new(
-        shared: &Arc<Shared>,
-        lookups: &Arc<LookupCounter>,
-        view: &Arc<NodeView>,
-        publisher: &Arc<ValuePublisher>,
-    ) -> Arc<Self> {
-        Arc::new(Tickets {
-            is_timer_set: AtomicBool::new(false),
-            publisher: Arc::clone(publisher),
-            view: Arc::clone(view),
-            lookups: Arc::clone(lookups),
-            shared: Arc::clone(shared),
-        })
-    }
-
+impl Retrier {
     /// Whether the caller's system call got ESTALE before, and so may have used the kernel's one retry.
     pub(in crate::fuse) fn is_caller_retrying(&self, who: Caller) -> bool {
         self.shared.retries.with_callers_retry(who, |_| Some(())).is_some()

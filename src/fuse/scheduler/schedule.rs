@@ -1,11 +1,12 @@
 //! Runs a request on the event loop or the pool, after the closes that it depends on, and again while a removal blocks it.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use super::RequestScheduler;
 use crate::at_once::{run_without_blocking, run_without_slow_work};
 use crate::error::{Kind, Result};
+use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::Answer;
 use crate::workers::parked::ParkedJob;
@@ -188,6 +189,27 @@ impl RequestScheduler {
         let component = Arc::clone(component);
         self.publisher
             .run_after_closed_values(ino, move || scheduler.run_on_pool(&component, work, reply, run));
+    }
+
+    /// Runs `then` once the kernel has forgotten an entry, or after `wait`: for a request that holds its inode's lock. The
+    /// invalidation takes the directory's lock, which an unlink or a rename may hold while it waits for that inode.
+    pub(crate) fn run_after_invalidation_or_timeout(
+        &self,
+        wait: Duration,
+        stale: StaleEntry,
+        then: impl FnOnce() + Send + 'static,
+    ) {
+        if stale.is_none() {
+            return then();
+        }
+        let (sender, forgotten) = mpsc::channel::<()>();
+        self.shared.cache.run_after_entry_invalidated(stale, move || drop(sender));
+        self.shared.workers.run_job_blocked_on_another_request(move || {
+            if forgotten.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
+                log::debug!("a directory is locked; its cached entry is invalidated after the reply");
+            }
+            then();
+        });
     }
 }
 

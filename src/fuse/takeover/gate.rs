@@ -10,6 +10,7 @@ use std::time::Duration;
 use fuser::Errno;
 use parking_lot::{Condvar, Mutex};
 
+use super::held_reply::{HeldReply, kernel_resends};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::writes::ticket::RetriedCallKind;
@@ -28,8 +29,7 @@ pub(in crate::fuse) enum HeldRequestKind {
 struct HeldOpen {
     who: Caller,
     waiter: HeldRequestKind,
-    /// Serves the request if called with `true`, and refuses it otherwise.
-    finish: Box<dyn FnOnce(bool) + Send>,
+    reply: HeldReply,
 }
 
 /// Holds new opens back while the mount is handed to another daemon, and pauses the event loops at the end of that.
@@ -65,11 +65,10 @@ impl HandOverGate {
         fail: fn(R, Errno),
         open: impl FnOnce(R) + Send + 'static,
     ) {
-        self.hold(
-            who,
-            waiter,
-            move |is_served| if is_served { open(reply) } else { fail(reply, Errno::ESTALE) },
-        );
+        self.hold(who, waiter, move |verdict| match verdict {
+            Ok(()) => open(reply),
+            Err(errno) => fail(reply, errno),
+        });
     }
 
     /// Serves the first request of a CREATE that the kernel retries after ESTALE, or holds it during a hand-over. It is
@@ -82,13 +81,18 @@ impl HandOverGate {
         self.hold(who, HeldRequestKind::Retry, move |_| serve());
     }
 
-    fn hold(&self, who: Caller, waiter: HeldRequestKind, finish: impl FnOnce(bool) + Send + 'static) {
+    fn hold(
+        &self,
+        who: Caller,
+        waiter: HeldRequestKind,
+        finish: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) {
         if self.is_closed()
             && let Some(held) = &mut *self.held.lock()
         {
-            return held.push(HeldOpen { who, waiter, finish: Box::new(finish) });
+            return held.push(HeldOpen { who, waiter, reply: HeldReply(Box::new(finish)) });
         }
-        finish(true);
+        finish(Ok(()));
     }
 
     pub(crate) fn close(&self) {
@@ -101,14 +105,14 @@ impl HandOverGate {
         self.closed.store(false, Ordering::Release);
         let held = self.held.lock().take();
         for open in held.into_iter().flatten() {
-            (open.finish)(true);
+            open.reply.serve();
         }
     }
 
     /// Serves the held requests that `is_chosen` accepts, by their thread and kind. Other opens stay blocked.
     pub(crate) fn serve_chosen_held_requests(&self, is_chosen: impl Fn(u32, HeldRequestKind) -> bool) {
         for open in self.take_held_requests(|open| is_chosen(open.who.tid, open.waiter)) {
-            (open.finish)(true);
+            open.reply.serve();
         }
     }
 
@@ -118,21 +122,15 @@ impl HandOverGate {
     }
 
     /// Leaves the held requests to the next daemon, and tells that daemon which calls have used the kernel's one retry
-    /// after ESTALE. If the kernel `resends` the requests, they get no answer. Otherwise ESTALE makes the kernel retry
-    /// them. Call this only once no event loop reads from the kernel any more.
-    pub(crate) fn leave_held_opens_to_next_daemon(&self, inodes: &InodeNumberMap, resends: bool) {
-        for HeldOpen { who, waiter, finish } in self.take_held_requests(|_| true) {
+    /// after ESTALE. Call this only once no event loop reads from the kernel any more.
+    pub(crate) fn leave_held_opens_to_next_daemon(&self, inodes: &InodeNumberMap) {
+        for HeldOpen { who, waiter, reply } in self.take_held_requests(|_| true) {
             if let RetriedCallKind::Open(flags) = who.call
-                && (!resends || waiter == HeldRequestKind::Retry)
+                && (!kernel_resends() || waiter == HeldRequestKind::Retry)
             {
                 inodes.journal_open_refused_with_estale(who.tid, flags.0);
             }
-            if resends {
-                // Dropping the reply would answer it.
-                std::mem::forget(finish);
-            } else {
-                finish(false);
-            }
+            reply.leave_to_next_daemon();
         }
     }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use fuser::Errno;
 use parking_lot::Mutex;
 
+use super::held_reply::HeldReply;
 use crate::os::calling_thread;
-use crate::os::kernel::{self, FuseKernelFeature};
 use crate::sync::spawn;
 
 /// How often to look for callers that were killed. The kernel lets no signal end a request that a daemon has read.
@@ -15,7 +15,7 @@ const CALLER_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct HeldRequest {
     tid: u32,
-    fail: Box<dyn FnOnce(Errno) + Send>,
+    reply: HeldReply,
 }
 
 #[derive(Default)]
@@ -36,22 +36,17 @@ impl RequestsHeldForNextDaemon {
     /// Holds the request of a thread. `fail` answers it with an error.
     pub(in crate::fuse) fn hold(&self, tid: u32, fail: impl FnOnce(Errno) + Send + 'static) {
         let mut state = self.0.lock();
-        state.requests.push(HeldRequest { tid, fail: Box::new(fail) });
+        let reply = HeldReply(Box::new(move |verdict| verdict.unwrap_or_else(fail)));
+        state.requests.push(HeldRequest { tid, reply });
         if !state.is_polled {
             let shared = Arc::clone(&self.0);
             state.is_polled = spawn("fencefs-held", move || interrupt_signalled_callers(&shared)).is_ok();
         }
     }
 
-    /// Leaves the requests to the next daemon. If the kernel cannot resend them, they get ESTALE, which makes it retry.
     pub(crate) fn leave_to_next_daemon(&self) {
         for held in self.0.lock().requests.drain(..) {
-            if kernel::is_feature_missing(FuseKernelFeature::Resend) {
-                (held.fail)(Errno::ESTALE);
-            } else {
-                // Dropping the reply would answer it.
-                std::mem::forget(held);
-            }
+            held.reply.leave_to_next_daemon();
         }
     }
 }
@@ -62,7 +57,7 @@ fn interrupt_signalled_callers(state: &Mutex<HeldRequestQueue>) {
         std::thread::sleep(CALLER_SIGNAL_POLL_INTERVAL);
         let mut state = state.lock();
         for held in state.requests.extract_if(.., |held| calling_thread::is_asked_to_stop(held.tid)) {
-            (held.fail)(Errno::EINTR);
+            held.reply.fail(Errno::EINTR);
         }
         if state.requests.is_empty() {
             state.is_polled = false;

@@ -30,5 +30,6 @@ pub(super) mod backings;
 pub(super) mod connection;
 pub(super) mod gate;
 pub(super) mod held;
+mod held_reply;
 mod sweep;
 pub(super) mod take;

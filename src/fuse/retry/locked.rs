@@ -5,29 +5,25 @@ use std::time::{Duration, Instant};
 
 use fuser::{INodeNo, ReplyCreate};
 
-use super::RequestScheduler;
-use super::schedule::{Finish, Run, RunOn, Scheduled, SchedulingPlan};
+use super::{Retried, Retrier};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::NodeOrVirtualInode;
-use crate::fuse::access::entry::ParentInodeAndName;
-use crate::fuse::caller::Caller;
+use crate::fuse::caller::{Caller, DirectoryLockingRequest};
 use crate::fuse::reply::errno;
 use crate::fuse::retry::locked_dirs::{
-    DirLockingRequestEstaleRetry, DirectoryLockingRequest, EXPECTED_RETRY_LIFETIME, EstaleRetryStage,
-    RequestWaitCause,
+    DirLockingRequestEstaleRetry, EXPECTED_RETRY_LIFETIME, EstaleRetryStage, RequestWaitCause,
 };
+use crate::fuse::scheduler::schedule::{Finish, Run, SchedulingPlan};
 use crate::fuse::takeover::gate::HeldRequestKind;
 use crate::fuse::writes::ticket::RetriedCallKind;
-use crate::store::{NOWHERE, ROOT, WorkBeforeMkdirOrRename};
-use crate::workers::pool::PoolJobKind;
+use crate::store::{NOWHERE, WorkBeforeMkdirOrRename};
 
 /// How long a mkdir or rename waits for store work that must precede it: in effect for ever, as that work always advances.
 const MKDIR_OR_RENAME_PREPARATION_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-impl RequestScheduler {
+impl Retrier {
     /// Like `schedule`, but tries to release the kernel's directory locks while it awaits a removal or the `backlog` work.
     #[expect(clippy::too_many_arguments, reason = "it adds two to those of `schedule`")]
-    pub(crate) fn schedule_request_that_locks_dirs<Component: Scheduled, R: Send + 'static, T>(
+    pub(in crate::fuse) fn schedule_request_that_locks_dirs<Component: Retried, R: Send + 'static, T>(
         &self,
         component: &Arc<Component>,
         locked: DirectoryLockingRequest,
@@ -65,7 +61,7 @@ impl RequestScheduler {
         let answer = move |component: &Arc<Component>, reply: R, done: Result<T>| match done {
             // A removal that overtakes the request causes an ESTALE, which also uses up the kernel's one retry of the call.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
-                let stale = component.scheduler().request_retry_to_unlock_dirs(
+                let stale = component.retrier().request_retry_to_unlock_dirs(
                     locked,
                     EstaleRetryStage::Sent(RequestWaitCause::Fence(dir)),
                 );
@@ -80,17 +76,19 @@ impl RequestScheduler {
             }
             done => {
                 if waits && done.as_ref().is_err_and(|e| e.kind() == Kind::Busy) {
-                    let scheduler = component.scheduler();
-                    scheduler.shared.locked.fail_waits_in_directory_until(
+                    let retrier = component.retrier();
+                    retrier.shared.locked.fail_waits_in_directory_until(
                         dir,
-                        Instant::now() + scheduler.shared.settings.fence_wait,
+                        Instant::now() + retrier.shared.settings.fence_wait,
                     );
                 }
                 answer(component, reply, done);
             }
         };
         let plan = SchedulingPlan { waits: waits && !may_retry, ..plan };
-        let Some(backlog) = backlog else { return self.schedule(component, plan, reply, run, answer) };
+        let Some(backlog) = backlog else {
+            return component.scheduler().schedule(component, plan, reply, run, answer);
+        };
         self.park_until_obstacle_clears(
             component,
             RequestWaitCause::Backlog(backlog),
@@ -99,8 +97,8 @@ impl RequestScheduler {
     }
 
     /// Serves a CREATE, or delays it while a change of daemon blocks opens, with its directory unlocked if possible.
-    pub(crate) fn serve_or_hold_create_in_hand_over(
-        &self,
+    pub(in crate::fuse) fn serve_or_hold_create_in_hand_over(
+        self: &Arc<Self>,
         locked: DirectoryLockingRequest,
         reply: ReplyCreate,
         create: impl FnOnce(ReplyCreate) + Send + 'static,
@@ -112,8 +110,9 @@ impl RequestScheduler {
         let opener = Caller { call: locked.call, ..locked.who };
         // To wait without the directory lock, the ESTALE retry needs a known thread id, and must send a request before the
         // kernel takes that lock. A call that reaches a stand-in store's daemon may have used up its only retry.
-        let can_wait_unlocked =
-            opener.tid != 0 && !self.shared.settings.only_root_sees_it() && !self.is_stand_in;
+        let can_wait_unlocked = opener.tid != 0
+            && !self.shared.settings.only_root_sees_it()
+            && !self.store.disk.is_stand_in_store();
         if !self.shared.gate.is_closed() || !can_wait_unlocked {
             return self.shared.gate.admit_or_hold_open(
                 opener,
@@ -124,7 +123,7 @@ impl RequestScheduler {
             );
         }
         // Record the expected ESTALE retry, since it may reach the next daemon, which must recognise it.
-        self.tickets.request_retry(opener, NOWHERE);
+        self.request_retry(opener, NOWHERE);
         reply.error(errno(&self.request_retry_to_unlock_dirs(locked, EstaleRetryStage::SentFromGate)));
     }
 
@@ -139,7 +138,7 @@ impl RequestScheduler {
     }
 
     /// Runs a LOOKUP in `parent`, or a GETATTR. If it begins an ESTALE retry, it first waits for what blocked the call.
-    pub(crate) fn run_lookup_or_getattr_when_unblocked<Component: Scheduled>(
+    pub(in crate::fuse) fn run_lookup_or_getattr_when_unblocked<Component: Retried>(
         &self,
         component: &Arc<Component>,
         tid: u32,
@@ -151,11 +150,11 @@ impl RequestScheduler {
         });
         let Some(DirLockingRequestEstaleRetry { locked, stage, .. }) = sent else { return then(component) };
         let walk_on = move |component: &Arc<Component>, stage| {
-            let scheduler = component.scheduler();
-            scheduler.shared.locked.expect_retry(locked, stage);
+            let retrier = component.retrier();
+            retrier.shared.locked.expect_retry(locked, stage);
             if let call @ RetriedCallKind::Open(_) = locked.call {
                 // Record the retry, so that the OPEN that follows knows that the call has no retry left.
-                scheduler.tickets.request_retry(Caller { call, ..locked.who }, NOWHERE);
+                retrier.request_retry(Caller { call, ..locked.who }, NOWHERE);
             }
             then(component);
         };
@@ -176,7 +175,7 @@ impl RequestScheduler {
     }
 
     /// Runs `then` once the awaited removal or preparatory work has ended, or has timed out. The wait delays no hand-over.
-    fn park_until_obstacle_clears<Component: Scheduled>(
+    fn park_until_obstacle_clears<Component: Retried>(
         &self,
         component: &Arc<Component>,
         mut obstacle: RequestWaitCause,
@@ -190,17 +189,17 @@ impl RequestScheduler {
         let component = Arc::clone(component);
         let mut then = Some(then);
         let attempt = move |is_last: bool| {
-            let scheduler = component.scheduler();
+            let retrier = component.retrier();
             let is_cleared = match &mut obstacle {
-                RequestWaitCause::Fence(dir) => !scheduler
+                RequestWaitCause::Fence(dir) => !retrier
                     .shared
                     .inodes
                     .node(*dir)
-                    .is_ok_and(|dir| scheduler.store.tree.does_tenant_refuse_changes(dir)),
+                    .is_ok_and(|dir| retrier.store.tree.does_tenant_refuse_changes(dir)),
                 // An error of the preparatory step ends the wait. The request then runs, and reports the error itself.
                 RequestWaitCause::Backlog(backlog) => {
-                    scheduler.shared.workers.removal_wait_queue().notify_change();
-                    scheduler.store.mover.do_step_before_mkdir_or_rename(backlog).unwrap_or(true)
+                    retrier.shared.workers.removal_wait_queue().notify_change();
+                    retrier.store.mover.do_step_before_mkdir_or_rename(backlog).unwrap_or(true)
                 }
             };
             let stage = if is_cleared { EstaleRetryStage::Walking } else { EstaleRetryStage::TimedOut };
@@ -213,41 +212,5 @@ impl RequestScheduler {
             Instant::now() + wait,
             Box::new(attempt),
         );
-    }
-
-    /// Plans a request for which the kernel has locked `dirs`. A request that holds the root's lock would block every
-    /// tenant, so it never waits for a removal. It runs on the pool, since making or removing a tenant syncs.
-    pub(crate) fn plan_under_dir_lock(
-        &self,
-        DirectoryLockingRequest { dirs, .. }: DirectoryLockingRequest,
-    ) -> SchedulingPlan {
-        let waits = dirs.iter().all(|dir| match self.shared.inodes.classify_number(*dir) {
-            NodeOrVirtualInode::Node(id) => id != ROOT,
-            NodeOrVirtualInode::Virtual(v) => v.is_by_key_directory(),
-        });
-        SchedulingPlan { work: PoolJobKind::Name, waits, ..SchedulingPlan::for_change(!waits) }
-    }
-
-    /// Plans a change of existing names. The change first waits for pending last closes at and below those names.
-    pub(crate) fn plan_change_after_pending_closes(
-        &self,
-        locked: DirectoryLockingRequest,
-        names: &[&ParentInodeAndName],
-    ) -> SchedulingPlan {
-        let mut plan = self.plan_under_dir_lock(locked);
-        for ParentInodeAndName { parent, name } in names {
-            let NodeOrVirtualInode::Node(dir) = self.shared.inodes.classify_number(*parent) else { continue };
-            // A directory's rename is slow because it counts the entries below the directory.
-            let is_slow = |id| {
-                self.store.reader.is_slow_to_delete(id)
-                    || self.store.reader.is_change_likely_to_block(id)
-                    || names.len() > 1 && self.store.records.is_directory(id)
-            };
-            if plan.on != RunOn::Pool && self.store.records.child(dir, name).is_some_and(is_slow) {
-                plan.on = RunOn::Pool;
-            }
-            plan.after.extend(self.closing_writes_of_name_or_children(locked.who, dir, name));
-        }
-        plan
     }
 }
