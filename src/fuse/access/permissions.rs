@@ -158,7 +158,7 @@ impl AccessControl {
         attr: os::Attr,
         wants: u32,
     ) -> Result<()> {
-        let attr = self.view.value_attr(id, attr, true);
+        let attr = self.view.named_value_attr(id, attr);
         let acl = if self.store.disk.has_acls() { read_acl(value, STORED_ACCESS_ACL_XATTR)? } else { None };
         require_permissions(who, wants, &attr, acl)
     }

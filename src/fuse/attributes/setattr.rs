@@ -88,7 +88,7 @@ impl AttributeEditor {
         let answer = move |editor: &Arc<Self>, reply: ReplyAttr, done| {
             let Ok(AttrWithTtl { attr, ttl }) = done else { return reply.answer(done) };
             editor.retrier.end_retry(who);
-            let attr = editor.view.attr_keeping_length_of_open_inode(id, attr, size.is_some());
+            let attr = editor.view.attr_keeping_length_of_open_inode(id, attr, size);
             let key = editor.key_with_stale_kernel_entry(id, &set);
             let later = Arc::clone(editor);
             editor.scheduler.run_after_invalidation_or_timeout(

@@ -62,7 +62,7 @@ impl AttributeEditor {
             return Ok(());
         }
         self.view.writes_under_name_of(id).iter().try_for_each(|other| {
-            other.integrity.note_xattr_changed_by_writer(name, false);
+            other.integrity.note_xattr_changed_by_other(name);
             self.set_or_remove_staged_xattr(other.file.file_without_waiting(), name, value)
         })
     }

@@ -262,7 +262,7 @@ impl AttributeEditor {
                 let RequestTargetFile::Staged(writing) = subject else {
                     return self.store.attributes.set_pinned(id, pinned);
                 };
-                writing.integrity.note_xattr_changed_by_writer(CLIENT_PIN_XATTR, true);
+                writing.integrity.note_xattr_changed_by_writer(CLIENT_PIN_XATTR);
                 if !pinned {
                     self.set_retention(who, id, 0)?;
                 }

@@ -23,6 +23,7 @@ use crate::key::is_temporary_name;
 use crate::os::{self, Attr};
 use crate::store::NodeId;
 use crate::store::Store;
+use crate::store::SyncScope;
 use crate::store::Writer;
 use crate::workers::pool::PoolJobKind;
 
@@ -104,7 +105,7 @@ impl FileCloser {
         let attributes = Arc::clone(&self.store.attributes);
         self.shared.workers.run(move || {
             let file = handle.file.file_after_write_blocking();
-            reply.answer(attributes.sync_value(handle.open.node, file, false))
+            reply.answer(attributes.sync_value(handle.open.node, file, SyncScope::All))
         });
     }
 
@@ -209,7 +210,7 @@ impl FileCloser {
             self.store.attributes.sync_value(
                 writing.node,
                 writing.file.file_after_write_blocking(),
-                false,
+                SyncScope::All,
             )?;
         }
         // If an fsync published the value, it may not have waited for the kernel to forget the old entry.

@@ -48,6 +48,13 @@ use crate::store::space::allocator::growth::Allocation;
 
 const WHOLE_FILE_RANGE: Range<u64> = 0..u64::MAX;
 
+/// Where the kernel puts the bytes of a READ.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadFor {
+    PageCache,
+    Caller,
+}
+
 /// The file that a handle reads. `span` is the value's range in it, if it is an attached file with several values.
 struct ReadSource {
     file: Arc<File>,
@@ -76,9 +83,9 @@ impl FileIo {
     }
 
     /// READ through the page cache of the store's filesystem.
-    pub(super) fn read(&self, handle: &Handle, offset: u64, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
+    pub(super) fn read(&self, handle: &Handle, offset: u64, size: u32, target: ReadFor) -> Result<Vec<u8>> {
         let pages = &handle.open.uses.cached_pages;
-        let tracked = fills_cache
+        let tracked = (target == ReadFor::PageCache)
             .then(|| pages.try_lock().map_or_else(|| require_waiting_allowed().map(|()| pages.lock()), Ok));
         // Keep the lock on `cached_pages` during the read only if a write can race with the read.
         let is_written = || handle.is_overwriting_through_old_inode() || handle.open.has_writers();

@@ -11,14 +11,14 @@ use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::table::Handle;
 use crate::fuse::scheduler::schedule::SchedulingPlan;
 use crate::fuse::writes::state::{WriteEvent, WriteState};
-use crate::store::Writer;
+use crate::store::{SyncScope, Writer};
 
 /// How long an FSYNC that publishes a value waits for the old entry's invalidation. The close waits until that is done.
 const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl FileIo {
     /// Syncs an open file on the thread pool, and calls `reply` with the result.
-    pub(crate) fn fsync<Reply>(self: &Arc<Self>, fh: FileHandle, data_only: bool, reply: Reply)
+    pub(crate) fn fsync<Reply>(self: &Arc<Self>, fh: FileHandle, scope: SyncScope, reply: Reply)
     where
         Reply: FnOnce(Result<()>) + Send + 'static,
     {
@@ -26,7 +26,7 @@ impl FileIo {
             Ok(handle) => handle,
             Err(e) => return reply(Err(e)),
         };
-        let run = move |io: &Arc<Self>, _: &Reply| io.sync_handle(&handle, data_only);
+        let run = move |io: &Arc<Self>, _: &Reply| io.sync_handle(&handle, scope);
         let answer = |io: &Arc<Self>, reply: Reply, done: Result<StaleEntry>| match done {
             Ok(stale) => {
                 io.scheduler.run_after_invalidation_or_timeout(ENTRY_INVALIDATION_TIMEOUT, stale, move || {
@@ -35,15 +35,15 @@ impl FileIo {
             }
             Err(e) => reply(Err(e)),
         };
-        self.scheduler.schedule(self, SchedulingPlan::for_change(true), reply, run, answer);
+        self.scheduler.schedule(self, SchedulingPlan::SLOW_CHANGE, reply, run, answer);
     }
 
-    fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<StaleEntry> {
+    fn sync_handle(&self, handle: &Handle, scope: SyncScope) -> Result<StaleEntry> {
         let Some(writing) = handle.pending_write() else {
             return self
                 .store
                 .attributes
-                .sync_value(handle.open.node, handle.file.file_after_write_blocking(), data_only)
+                .sync_value(handle.open.node, handle.file.file_after_write_blocking(), scope)
                 .map(|()| None);
         };
         // An fsync publishes nothing through a read-only descriptor, as `sync /dev/fd/3` opens it. Nor does it publish an
@@ -69,7 +69,7 @@ impl FileIo {
             self.store.attributes.sync_value(
                 writing.node,
                 handle.file.file_after_write_blocking(),
-                data_only && !publishes,
+                if publishes { SyncScope::All } else { scope },
             )?;
         }
         handle.require_no_lost_data().map(|()| stale)

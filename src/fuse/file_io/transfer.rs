@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
 use super::FileIo;
+use super::io::ReadFor;
 use crate::at_once::run_without_blocking;
 use crate::error::{Error, Kind};
 use crate::fuse::open_files::parts::ReadStreamId;
@@ -24,7 +25,9 @@ use crate::fuse::open_files::progress::{ReadCachingMode, ReadPattern};
 use crate::fuse::open_files::request::{FileHandleOffset, WriteRequest};
 use crate::fuse::open_files::table::Handle;
 use crate::fuse::reply::{Answer, errno};
+use crate::fuse::scheduler::schedule::RunOn;
 use crate::os::direct::WriteBuffer;
+use crate::store::SyncScope;
 use crate::workers::pool::PoolJobKind;
 
 /// The longest read that the event loop copies itself. Longer ones come many at once, and would delay other requests.
@@ -55,7 +58,7 @@ impl FileIo {
         self.shared.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, now);
         let (stream, pattern) = match flags {
             Some(flags) if flags & libc::O_DIRECT == 0 => {
-                return self.serve_buffered_read(handle, from.offset, size, false, reply);
+                return self.serve_buffered_read(handle, from.offset, size, ReadFor::Caller, reply);
             }
             Some(_) => (
                 ReadStreamId::Direct(from.fh.0),
@@ -73,7 +76,7 @@ impl FileIo {
         // A reader that does not begin at the value's start relies on the read-ahead of the store's filesystem.
         if flags.is_none() && (pattern == ReadPattern::Random || !self.can_fill_cache_with_direct_io(&handle))
         {
-            return self.serve_buffered_read(handle, from.offset, size, true, reply);
+            return self.serve_buffered_read(handle, from.offset, size, ReadFor::PageCache, reply);
         }
         let parts = self.claim_parts_and_read_ahead(&handle, stream, &range, pattern == ReadPattern::Load);
         if flags.is_some() && from.offset == 0 {
@@ -98,10 +101,10 @@ impl FileIo {
         handle: Arc<Handle>,
         offset: u64,
         size: u32,
-        fills_cache: bool,
+        target: ReadFor,
         reply: ReplyData,
     ) {
-        let read = move |io: &Self, handle: &Handle| io.read(handle, offset, size, fills_cache);
+        let read = move |io: &Self, handle: &Handle| io.read(handle, offset, size, target);
         let work = if size > MAX_EVENT_LOOP_READ_BYTES { PoolJobKind::Load } else { PoolJobKind::Lookup };
         match (size <= MAX_EVENT_LOOP_READ_BYTES).then(|| run_without_blocking(|| read(self, &handle))) {
             Some(done) if !done.as_ref().is_err_and(|e| e.kind() == Kind::WouldWait) => reply.answer(done),
@@ -142,17 +145,17 @@ impl FileIo {
             && !may_evict()
             && self.scheduler.unfinished_write_behind(request.fh).is_none()
         {
-            return self.write_and_answer(request, data, false, reply);
+            return self.write_and_answer(request, data, RunOn::Loop, reply);
         }
         let bytes = WriteBuffer::memory_bytes_for_copy(request.offset, data.len());
         let charge = self.shared.workers.write_memory_budget().charge(bytes, WRITE_BUFFER_BUDGET_TIMEOUT);
         if charge.is_none() && !may_evict() {
-            return self.write_and_answer(request, data, false, reply);
+            return self.write_and_answer(request, data, RunOn::Loop, reply);
         }
         let io = Arc::clone(self);
         match WriteBuffer::copy_of(data, request.offset) {
             Ok(data) => self.shared.workers.run(move || {
-                io.write_and_answer(request, &data, true, reply);
+                io.write_and_answer(request, &data, RunOn::Pool, reply);
                 drop(data);
                 drop(charge);
             }),
@@ -174,13 +177,8 @@ impl FileIo {
         e
     }
 
-    fn write_and_answer(
-        self: &Arc<Self>,
-        request: WriteRequest,
-        data: &[u8],
-        may_evict: bool,
-        reply: ReplyWrite,
-    ) {
+    fn write_and_answer(self: &Arc<Self>, request: WriteRequest, data: &[u8], on: RunOn, reply: ReplyWrite) {
+        let may_evict = on == RunOn::Pool;
         let mut unanswered = Some(reply);
         let answer_early = || {
             if let Some(reply) = unanswered.take() {
@@ -192,9 +190,9 @@ impl FileIo {
         match written {
             // After a write that bypassed its cache, the kernel sends no FSYNC.
             Ok(n) if request.has_open_flag(libc::O_DSYNC) => {
-                self.fsync(request.fh, !request.has_open_flag(libc::O_SYNC), move |synced| {
-                    reply.answer(synced.map(|()| n))
-                });
+                let scope =
+                    if request.has_open_flag(libc::O_SYNC) { SyncScope::All } else { SyncScope::Data };
+                self.fsync(request.fh, scope, move |synced| reply.answer(synced.map(|()| n)));
             }
             // An O_TMPFILE file gets no FLUSH, which would free a failed value's space, so the space is freed here.
             Err(e) if may_evict && !self.store.disk.has_ample_free_space() => {

@@ -195,17 +195,10 @@ impl InodeNumberMap {
         self.journal.as_ref().map(Mutex::lock)
     }
 
-    fn journal_parent_and_name_of(
-        &self,
-        id: NodeId,
-        is_directory: bool,
-    ) -> Option<JournalParentAndName<'static>> {
-        let (parent, name) = self.store.tree.parent_and_name(id).ok()?;
-        Some(JournalParentAndName::new(is_directory, self.number(parent).0, &name))
-    }
-
     fn journal_line_for_directory(&self, id: NodeId) -> Option<InodeJournalLine<'static>> {
-        self.journal_parent_and_name_of(id, true).map(|place| InodeJournalLine::At(self.number(id).0, place))
+        let (parent, name) = self.store.tree.parent_and_name(id).ok()?;
+        let place = JournalParentAndName::of_directory(self.number(parent).0, &name);
+        Some(InodeJournalLine::At(self.number(id).0, place))
     }
 
     /// Writes the lines of the inherited directories at `positions` again, as part of the journal's compaction.
@@ -417,7 +410,7 @@ impl InodeNumberMap {
         to: &EntryName,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let place = || JournalParentAndName::new(true, self.number(to.dir).0, &to.name);
+        let place = || JournalParentAndName::of_directory(self.number(to.dir).0, &to.name);
         if self.inherited.has_unresolved_directories() {
             // The node has a number already, and must not get that of a directory which stood at its new place.
             self.inherited.invalidate_name_unless_in_store(self.number(to.dir).0, &to.name);
@@ -474,7 +467,8 @@ impl InodeNumberMap {
                 self.journal_directory_for_kernel(parent);
                 above = parent;
             }
-            if let Some(place) = self.journal_parent_and_name_of(id, false) {
+            if let Ok((parent, name)) = self.store.tree.parent_and_name(id) {
+                let place = JournalParentAndName::of_file(self.number(parent).0, &name);
                 journal.lock().write(&[InodeJournalLine::At(number, place)]);
             }
         }

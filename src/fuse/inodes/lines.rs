@@ -20,8 +20,12 @@ pub(super) struct JournalParentAndName<'a> {
 }
 
 impl JournalParentAndName<'_> {
-    pub(super) fn new(is_directory: bool, parent: u64, name: &[u8]) -> Self {
-        JournalParentAndName { is_directory, parent, word: encode(name).into() }
+    pub(super) fn of_file(parent: u64, name: &[u8]) -> Self {
+        JournalParentAndName { is_directory: false, parent, word: encode(name).into() }
+    }
+
+    pub(super) fn of_directory(parent: u64, name: &[u8]) -> Self {
+        JournalParentAndName { is_directory: true, ..Self::of_file(parent, name) }
     }
 
     pub(super) fn into_owned(self) -> JournalParentAndName<'static> {
@@ -215,7 +219,7 @@ mod tests {
     use super::*;
 
     fn place(parent: u64, name: &str) -> JournalParentAndName<'_> {
-        JournalParentAndName::new(true, parent, name.as_bytes())
+        JournalParentAndName::of_directory(parent, name.as_bytes())
     }
 
     fn at(number: u64, parent: u64, name: &str) -> InodeJournalLine<'_> {

@@ -83,7 +83,7 @@ impl InodeNumberMap {
             file: (attr.dev, attr.ino),
             epoch: epoch.0,
             owner: (mode, uid, gid),
-            place: JournalParentAndName::new(false, self.number(at.dir).0, &at.name),
+            place: JournalParentAndName::of_file(self.number(at.dir).0, &at.name),
         })
     }
 
@@ -92,7 +92,7 @@ impl InodeNumberMap {
         file: &JournaledOpenFile,
         to: &EntryName,
     ) -> JournaledOpenFile {
-        let place = JournalParentAndName::new(false, self.number(to.dir).0, &to.name);
+        let place = JournalParentAndName::of_file(self.number(to.dir).0, &to.name);
         self.write_open_file_line(OpenFileLine { place, ..*file.0 })
     }
 

@@ -34,12 +34,9 @@ impl UnfinishedPutState {
     pub(in crate::fuse) const UNKNOWN: UnfinishedPutState =
         UnfinishedPutState { may_lack_part: true, writers: 0 };
 
-    /// The state after a create. If the name is listed, its file was dropped, unless the writer discards it anyway.
-    pub(in crate::fuse) fn after_create(
-        before: Option<UnfinishedPutState>,
-        truncates: bool,
-    ) -> UnfinishedPutState {
-        UnfinishedPutState { may_lack_part: before.is_some() && !truncates, writers: 1 }
+    /// The state after a create. If the name is listed, its file was dropped.
+    pub(in crate::fuse) fn after_create(before: Option<UnfinishedPutState>) -> UnfinishedPutState {
+        UnfinishedPutState { may_lack_part: before.is_some(), writers: 1 }
     }
 
     pub(in crate::fuse) fn after_reopen(self) -> UnfinishedPutState {
@@ -326,11 +323,11 @@ mod tests {
     #[test]
     fn a_list_has_losses_exactly_while_one_of_its_puts_does() {
         let mut puts = UnfinishedPuts::default();
-        puts.set(name("open"), Some(UnfinishedPutState::after_create(None, false)));
+        puts.set(name("open"), Some(UnfinishedPutState::after_create(None)));
         puts.set(name("closed"), WHOLE);
         assert!(!puts.has_any_lost_data());
         puts.mark_earlier_daemons_writers_lost();
-        puts.set(name("closed"), Some(UnfinishedPutState::after_create(WHOLE, false)));
+        puts.set(name("closed"), Some(UnfinishedPutState::after_create(WHOLE)));
         puts.set(name("open"), None);
         assert!(puts.has_any_lost_data());
         puts.set(name("closed"), None);

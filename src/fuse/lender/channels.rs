@@ -161,6 +161,10 @@ impl DescriptorPassingSockets {
     }
 }
 
+fn socket_number(name: &[u8]) -> Option<u64> {
+    u64::from_str_radix(str::from_utf8(name).ok()?, 16).ok()
+}
+
 impl Lender {
     /// Lets clients receive descriptors of records. Fails if no safe read-only mount of the store can be made for that.
     pub(crate) fn enable_descriptor_passing(&self, users: &IdmapUserNamespace) -> Result<()> {
@@ -249,15 +253,24 @@ impl Lender {
         send(&connection, &[theirs.as_fd()])
     }
 
-    /// The attributes of a client's socket in `.fencefs`: for its LOOKUP, or with `is_made` for the MKNOD of its bind(2).
-    pub(crate) fn channel_socket_attr(&self, name: &[u8], is_made: bool) -> Option<FileAttr> {
-        let number = u64::from_str_radix(str::from_utf8(name).ok()?, 16).ok()?;
-        match (&mut self.channels.all.lock().get_mut(&number)?.1, is_made) {
-            (stage @ ClientSocketSetupStage::Unbound, true) => *stage = ClientSocketSetupStage::Bound,
-            (ClientSocketSetupStage::Bound | ClientSocketSetupStage::Listening, false) => {}
+    /// Serves the MKNOD of the bind(2) of a client's socket in `.fencefs`.
+    pub(crate) fn bind_socket(&self, name: &[u8]) -> Option<FileAttr> {
+        let number = socket_number(name)?;
+        match &mut self.channels.all.lock().get_mut(&number)?.1 {
+            stage @ ClientSocketSetupStage::Unbound => *stage = ClientSocketSetupStage::Bound,
             _ => return None,
         }
         Some(self.virtual_files.virtual_attr(VirtualIno::socket(number as u32)))
+    }
+
+    /// Serves the LOOKUP of a client's socket in `.fencefs`.
+    pub(crate) fn look_up_socket(&self, name: &[u8]) -> Option<FileAttr> {
+        let number = socket_number(name)?;
+        let is_bound = matches!(
+            self.channels.all.lock().get(&number)?.1,
+            ClientSocketSetupStage::Bound | ClientSocketSetupStage::Listening
+        );
+        is_bound.then(|| self.virtual_files.virtual_attr(VirtualIno::socket(number as u32)))
     }
 
     /// Whether a client's socket is being bound in `.fencefs`. That causes FUSE requests which only this daemon can answer.

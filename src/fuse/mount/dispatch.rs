@@ -84,6 +84,7 @@ use crate::fuse::takeover::gate::HeldRequestKind;
 use crate::fuse::writes::OpenFileFlags;
 use crate::fuse::writes::ticket::{RetriedCallKind, RetryRouteToInode};
 use crate::key::RecordKind::{Directory, File, Symlink};
+use crate::store::SyncScope;
 use crate::store::space::allocator::growth::Allocation;
 use crate::store::{NOWHERE, NameCreationKind, SetAttr};
 use crate::workers::pool::PoolJobKind;
@@ -344,7 +345,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let fs = self.begin_timed_request("mknod", FuseOperation::Other, parent);
-        if let Some(socket) = fs.lender.channel_socket_attr(name.as_bytes(), true) {
+        if let Some(socket) = fs.lender.bind_socket(name.as_bytes()) {
             return reply.answer(Ok(AttrWithTtl::uncached(socket)));
         }
         screen!(
@@ -723,8 +724,9 @@ impl Filesystem for Dispatcher {
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin_timed_request("fsync", FuseOperation::Fsync, ino);
         screen!(fs, req, reply, RequestKind::Fsync, RequestTarget::Inode(ino));
+        let scope = if datasync { SyncScope::Data } else { SyncScope::All };
         match fs.shared.inodes.classify_number(ino) {
-            NodeOrVirtualInode::Node(_) => fs.io.fsync(fh, datasync, |done| reply.answer(done)),
+            NodeOrVirtualInode::Node(_) => fs.io.fsync(fh, scope, |done| reply.answer(done)),
             NodeOrVirtualInode::Virtual(_) => reply.ok(),
         }
     }

@@ -89,7 +89,7 @@ impl NodeView {
         &self,
         id: NodeId,
         attr: FileAttr,
-        is_resized: bool,
+        resized_to: Option<u64>,
     ) -> FileAttr {
         let read = self
             .shared
@@ -101,7 +101,7 @@ impl NodeView {
             os::stat(
                 &**self
                     .overwrite_sharing_empty_inode(id, attr.size)
-                    .filter(|_| !is_resized)?
+                    .filter(|_| resized_to.is_none())?
                     .file
                     .file_after_write_blocking(),
             )
@@ -152,6 +152,10 @@ impl NodeView {
             ),
             ttl,
         })
+    }
+
+    pub(crate) fn named_value_attr(&self, id: NodeId, attr: os::Attr) -> FileAttr {
+        self.file_attr(id, &NodeAttr { kind: RecordKind::File, attr, links: 1 })
     }
 
     pub(crate) fn value_attr(&self, id: NodeId, attr: os::Attr, is_named: bool) -> FileAttr {

@@ -53,7 +53,7 @@ impl RequestTargetFile {
             RequestTargetFile::Staged(writing) => {
                 let changed = writing.change_unless_published(|_| {
                     change(writing.file.file_without_waiting())
-                        .inspect(|_| writing.integrity.note_xattr_changed_by_writer(name, true))
+                        .inspect(|_| writing.integrity.note_xattr_changed_by_writer(name))
                 });
                 Some(changed.unwrap_or_else(|| Err(Error::retryable_after_lost_race())))
             }

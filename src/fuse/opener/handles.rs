@@ -100,6 +100,13 @@ pub(super) enum HandleAccess {
     Write(Arc<PendingWrite>),
 }
 
+/// Whether the kernel may read and write a file without the daemon.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Passthrough {
+    Allowed,
+    Refused,
+}
+
 impl FileOpener {
     /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
     fn register_passthrough_backing(&self, op: OpenRequest, file: &File) -> Option<RegisteredBackingFile> {
@@ -131,19 +138,19 @@ impl FileOpener {
         OpenInode { node, _kept_open, tenant_epoch, file, span, moved, backing, writing, uses }
     }
 
-    /// Counts one more open of an inode. The first open registers `file` for passthrough, if `may_pass` allows that.
+    /// Counts one more open of an inode. The first open registers `file` for passthrough, if that is allowed.
     pub(super) fn count_inode_open(
         &self,
         op: OpenRequest,
         id: NodeId,
         file: &Arc<File>,
         span: Option<Span>,
-        may_pass: bool,
+        passthrough: Passthrough,
     ) -> Result<InodeOpenCountGuard<'_>> {
         self.publisher.count_inode_open(id, None).or_else(|_| {
             let inode = self.new_inode(id, self.store.records.tenant_epoch_of(id)?, Arc::clone(file).into());
-            let backing =
-                if may_pass && span.is_none() { self.register_passthrough_backing(op, file) } else { None };
+            let may_pass = passthrough == Passthrough::Allowed && span.is_none();
+            let backing = if may_pass { self.register_passthrough_backing(op, file) } else { None };
             self.publisher.count_inode_open(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
         })
     }
@@ -294,7 +301,7 @@ impl FileOpener {
             self.shared.opens.unread.add(handle.read_ahead_batch_member(fh.0));
         }
         let attr = if op.is_create() {
-            self.view.attr_keeping_length_of_open_inode(handle.open.node, attr, false)
+            self.view.attr_keeping_length_of_open_inode(handle.open.node, attr, None)
         } else {
             attr
         };

@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering;
 use fuser::{FileAttr, INodeNo, ReplyOpen};
 
 use super::FileOpener;
-use super::handles::{HandleAccess, OpenReply, OpenRequest};
+use super::handles::{HandleAccess, OpenReply, OpenRequest, Passthrough};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::NodeOrVirtualInode;
 use crate::fuse::access::set_id;
@@ -432,7 +432,7 @@ impl FileOpener {
         self.shared.opens.check_descriptor_limit(who, &file)?;
         self.add_read_or_edit_handle(
             op,
-            self.count_inode_open(op, id, &file, span, true)?,
+            self.count_inode_open(op, id, &file, span, Passthrough::Allowed)?,
             HandleAccess::Read,
         )
     }
@@ -481,7 +481,9 @@ impl FileOpener {
             self.store.allocator.grant_space_up_to_offset(id, &file, 0)?;
             set_id::clear_set_id_bits(who, &file)?;
             self.shared.opens.check_descriptor_limit(who, &file)?;
-            let open = self.count_inode_open(op, id, &file, None, !self.store.reader.keeps_checksums())?;
+            let passthrough =
+                if self.store.reader.keeps_checksums() { Passthrough::Refused } else { Passthrough::Allowed };
+            let open = self.count_inode_open(op, id, &file, None, passthrough)?;
             if open.backing.is_some() && self.store.reader.keeps_checksums() {
                 // A passthrough map can change the file unseen, even after the last close, so it gets no checksum.
                 self.store.reader.disable_checksum_for_value(id);

@@ -87,7 +87,7 @@ use std::time::{Duration, Instant};
 use fuser::ReplyOpen;
 
 use super::FileOpener;
-use super::handles::{HandleAccess, OpenRequest};
+use super::handles::{HandleAccess, OpenRequest, Passthrough};
 use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
@@ -337,7 +337,8 @@ impl FileOpener {
         {
             return Err(Error::retryable_after_lost_race());
         }
-        let open = self.count_inode_open(op, id, &old.file, old.span, !op.flags.is_read_write())?;
+        let passthrough = if op.flags.is_read_write() { Passthrough::Refused } else { Passthrough::Allowed };
+        let open = self.count_inode_open(op, id, &old.file, old.span, passthrough)?;
         let inode_bytes =
             if old.node == id { old.attr.size_bytes } else { self.view.stat_open_value(&open)?.size_bytes };
         let may_map_old = rules::writer_could_mmap_old_value(op.flags, open.backing.is_some(), inode_bytes);
@@ -368,7 +369,7 @@ impl FileOpener {
         }
         // The kernel is about to set the inode's length to 0. Without cached attributes, a stat meanwhile asks the daemon.
         self.shared.cache.invalidate_attributes(id);
-        Ok(self.add_handle(op, open, HandleAccess::Write(writing), self.view.value_attr(id, old.attr, true)))
+        Ok(self.add_handle(op, open, HandleAccess::Write(writing), self.view.named_value_attr(id, old.attr)))
     }
 
     /// The current name of a value's key. The key may have been overwritten and renamed since the value was found.

@@ -65,14 +65,15 @@ impl ValuePublisher {
     /// Notes that an open has created a file. If it is a temporary file, its state is tracked until its rename.
     pub(crate) fn note_temp_file_created(&self, at: &EntryName, flags: OpenFileFlags) {
         self.update_unfinished_put(at, |before| {
-            Some(UnfinishedPutState::after_create(before, flags.truncates()))
+            // With O_TRUNC, the writer discards the earlier parts anyway.
+            Some(UnfinishedPutState::after_create(before.filter(|_| !flags.truncates())))
         });
     }
 
     /// Notes that mknod(2) has created a file.
     pub(crate) fn note_temp_file_created_without_open(&self, at: &EntryName) {
         self.update_unfinished_put(at, |before| {
-            Some(UnfinishedPutState::after_create(before, false).after_writers_last_close())
+            Some(UnfinishedPutState::after_create(before).after_writers_last_close())
         });
     }
 

@@ -13,6 +13,7 @@ use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
 use crate::store::NodeId;
+use crate::store::SyncScope;
 use crate::store::Writer;
 
 impl ValuePublisher {
@@ -97,7 +98,7 @@ impl ValuePublisher {
             && let Err(e) = self.store.attributes.sync_value(
                 writing.node,
                 writing.file.file_after_write_blocking(),
-                false,
+                SyncScope::All,
             )
         {
             self.shared.cache.run_after_entry_invalidated(stale, || ());

@@ -55,7 +55,7 @@ impl NameResolver {
                 }
             }
             NodeOrVirtualInode::Virtual(v) => {
-                if let Some(socket) = self.lender.channel_socket_attr(&name, false) {
+                if let Some(socket) = self.lender.look_up_socket(&name) {
                     return reply.answer(Ok(AttrWithTtl::uncached(socket)));
                 }
                 match self.revoker.lookup_temporary_inode_alias(&name) {

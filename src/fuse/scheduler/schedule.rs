@@ -41,9 +41,12 @@ impl SchedulingPlan {
         after: Vec::new(),
     };
 
+    pub(crate) const SLOW_CHANGE: SchedulingPlan =
+        SchedulingPlan { on: RunOn::Pool, work: PoolJobKind::Change, waits: true, after: Vec::new() };
+
     pub(crate) fn for_change(is_slow: bool) -> SchedulingPlan {
         let on = if is_slow { RunOn::Pool } else { RunOn::Loop };
-        SchedulingPlan { on, work: PoolJobKind::Change, waits: true, after: Vec::new() }
+        SchedulingPlan { on, ..SchedulingPlan::SLOW_CHANGE }
     }
 }
 

@@ -33,7 +33,7 @@ use fuser::{Errno, ReplyData};
 
 use super::VirtualFiles;
 use super::feed_readers::FeedReader;
-use super::readers::Reader;
+use super::readers::{Reader, RoomFor};
 use crate::control::feed::{MAX_UNREAD_EVENT_BYTES, UnreadEvents, eviction_line, removal_line};
 use crate::control::permission::Requester;
 use crate::error::Result;
@@ -79,7 +79,10 @@ impl VirtualFiles {
         let who = who.credentials();
         let handle = self.streams.new_handle();
         let mut readers = self.streams.feed.0.lock();
-        reader.require_room(readers.values().map(|open| (open.reader, MAX_UNREAD_EVENT_BYTES)), true)?;
+        reader.require_room(
+            readers.values().map(|open| (open.reader, MAX_UNREAD_EVENT_BYTES)),
+            RoomFor::NewFile,
+        )?;
         if readers.is_empty() {
             self.start_feed()?;
         }

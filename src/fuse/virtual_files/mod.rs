@@ -45,7 +45,7 @@ use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::request::FileHandleOffset;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::shared::Shared;
-use crate::fuse::virtual_files::readers::Reader;
+use crate::fuse::virtual_files::readers::{Reader, RoomFor};
 use crate::fuse::virtual_files::streams::{ControlFileUser, OpenVirtualFiles, PendingCommandText};
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
@@ -199,7 +199,7 @@ impl VirtualFiles {
         let audience = || self.audience(who, v);
         let on_host = who.with_host_ids();
         let reader = Reader { uid: on_host.uid, directory: v.scope };
-        self.streams.require_room(reader, true)?;
+        self.streams.require_room(reader, RoomFor::NewFile)?;
         let text = match v.what {
             VirtualFile::Events => {
                 return self.open_feed(who, reader, self.access.tenant_of_virtual_inode(v)?).map(FileHandle);

@@ -25,21 +25,26 @@ pub(super) struct Reader {
     pub(super) directory: u32,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RoomFor {
+    NewFile,
+    MoreText,
+}
+
 impl Reader {
     /// The root's directory is counted apart, since a container's root has the user ID of the administrator.
     fn shares_room_with(self, other: Reader) -> bool {
         self.uid == other.uid && (self.directory == 0) == (other.directory == 0)
     }
 
-    /// Fails if the daemon keeps too much for this reader's user. `open` has the reader and the bytes of each open file,
-    /// and `opens_another` tells whether the reader asks for a new one.
+    /// Fails if the daemon keeps too much for this reader's user. `open` has the reader and the bytes of each open file.
     pub(super) fn require_room(
         self,
         open: impl Iterator<Item = (Reader, usize)>,
-        opens_another: bool,
+        need: RoomFor,
     ) -> Result<()> {
         let mut kept_bytes = 0;
-        let mut files_here = usize::from(opens_another);
+        let mut files_here = usize::from(need == RoomFor::NewFile);
         for (reader, bytes) in open.filter(|(reader, _)| self.shares_room_with(*reader)) {
             kept_bytes += bytes.max(MIN_BYTES_PER_OPEN_FILE);
             files_here += usize::from(reader == self);

@@ -49,7 +49,7 @@ use parking_lot::Mutex;
 
 use super::VirtualFiles;
 use super::feed_readers::FeedReaders;
-use super::readers::Reader;
+use super::readers::{Reader, RoomFor};
 use super::twins::ControlFileWriterInodes;
 use crate::config::limits;
 use crate::control::batch::{MAX_UNREAD_REPLY_BYTES, UnreadReplies, removal_outcome_reply};
@@ -192,16 +192,16 @@ impl OpenVirtualFiles {
     }
 
     /// Fails if the daemon keeps too much for this reader already.
-    pub(super) fn require_room(&self, reader: Reader, opens_another: bool) -> Result<()> {
+    pub(super) fn require_room(&self, reader: Reader, need: RoomFor) -> Result<()> {
         let tables = self.tables.lock();
         let open = tables.streams.values().map(|stream| (stream.reader, stream.replies.text.capacity()));
-        reader.require_room(open, opens_another)
+        reader.require_room(open, need)
     }
 
     /// Like [`OpenVirtualFiles::require_room`], for the reader who opened `handle`.
     pub(super) fn require_room_for_more_text(&self, handle: u64) -> Result<()> {
         let reader = self.tables.lock().streams.get(&handle).map(|stream| stream.reader);
-        reader.map_or(Ok(()), |reader| self.require_room(reader, false))
+        reader.map_or(Ok(()), |reader| self.require_room(reader, RoomFor::MoreText))
     }
 
     /// Registers an open file with a fixed `text`, or a control file's stream if that is `None`. Returns its handle.

@@ -7,6 +7,7 @@ use super::*;
 use crate::config::{Checksum, Durability};
 use crate::format::record;
 use crate::os::{self, XattrMode};
+use crate::store::SyncScope;
 use crate::store::Writer;
 
 const XATTR: &str = "user.fencefs.horizon";
@@ -90,7 +91,7 @@ fn what_is_synced_by_itself_or_has_a_checksum_is_kept() {
     let id = bench.records.child(default_dir(&bench), b"k").unwrap();
     let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     // Sync the published value alone, as fsync(2) does.
-    bench.attributes.sync_value(id, &file, false).unwrap();
+    bench.attributes.sync_value(id, &file, SyncScope::All).unwrap();
     cut_off(&mut bench);
     assert_eq!(get(&bench, b"k").unwrap(), b"value");
 }
@@ -106,12 +107,12 @@ fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     let mut staged = stage(&bench, dir, b"new", b"value").unwrap();
     staged.write_out().unwrap();
     bench.writer.publish(&mut staged, Writer::StillOpen).unwrap();
-    bench.attributes.sync_value(staged.node(), staged.file(), false).unwrap();
+    bench.attributes.sync_value(staged.node(), staged.file(), SyncScope::All).unwrap();
     bench.writer.end_edit_of_published(&staged).unwrap();
     let published = put(&bench, b"published", b"value").unwrap();
     bench
         .attributes
-        .sync_value(published, &std::fs::File::open(bench.record(b"published")).unwrap(), true)
+        .sync_value(published, &std::fs::File::open(bench.record(b"published")).unwrap(), SyncScope::Data)
         .unwrap();
     put(&bench, b"other", b"value").unwrap();
     assert_eq!(noted(&bench), before, "the horizon has moved");
@@ -141,7 +142,7 @@ fn in_a_store_of_the_first_format_the_horizon_moves_for_a_sync() {
     let mut staged = stage(&bench, default_dir(&bench), b"k", b"value").unwrap();
     staged.write_out().unwrap();
     bench.writer.publish(&mut staged, Writer::Closed).unwrap();
-    bench.attributes.sync_value(staged.node(), staged.file(), false).unwrap();
+    bench.attributes.sync_value(staged.node(), staged.file(), SyncScope::All).unwrap();
     let packed = os::xattr_get(&**staged.file(), record::XATTR, 4096).unwrap().unwrap();
     assert!(!record::Record::decode(&packed).unwrap().synced);
     assert_ne!(noted(&bench), before);

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use super::*;
 use crate::config::{Checksum, limits};
 use crate::step::at_calls;
+use crate::store::SyncScope;
 use crate::store::Writer;
 
 /// A store without background threads, so that only the test checks the disk.
@@ -47,7 +48,7 @@ fn fail_sync(bench: &Bench) {
     let synced = put(bench, b"synced", b"value").unwrap();
     bench
         .attributes
-        .sync_value(synced, &std::fs::File::open(bench.record(b"synced")).unwrap(), false)
+        .sync_value(synced, &std::fs::File::open(bench.record(b"synced")).unwrap(), SyncScope::All)
         .unwrap();
     bench.namespace.rename((dir, b"moved"), (dir, b"renamed"), crate::os::RenameHow::Replace, None).unwrap();
     let (file, _) = bench.begin_changing_edit(edited).unwrap().unwrap();
@@ -146,8 +147,8 @@ fn a_failed_fsync_costs_its_own_value_only_and_a_second_does_not_save_it() {
     bench.horizon.sync_filesystem_and_save_time().unwrap();
     put(bench, b"unsynced", b"value").unwrap();
     let file = std::fs::File::open(bench.record(b"k")).unwrap();
-    failing("fsync", || bench.attributes.sync_value(id, &file, false)).unwrap_err();
-    bench.attributes.sync_value(id, &file, false).unwrap_err();
+    failing("fsync", || bench.attributes.sync_value(id, &file, SyncScope::All)).unwrap_err();
+    bench.attributes.sync_value(id, &file, SyncScope::All).unwrap_err();
     bench.disk_check.check_disk(true);
     assert_eq!((bench.reporter.status().state, sorted(bench)), ("ready", vec!["unsynced".to_owned()]));
     assert_eq!((bench.disk_check.disk_status().failures, bench.disk_check.disk_status().lost_values), (0, 1));

@@ -173,15 +173,14 @@ impl StagedState {
         !self.is_readable.swap(true, Ordering::AcqRel)
     }
 
-    /// Records whether this value's writer made the last change to the extended attribute `name`. If so, the
-    /// publication keeps that change instead of inheriting the attribute from the replaced value.
-    pub(crate) fn note_xattr_changed_by_writer(&self, name: &str, is_own: bool) {
-        let mut own = self.own_attributes.lock();
-        if is_own {
-            own.insert(name.to_owned())
-        } else {
-            own.remove(name)
-        };
+    /// Notes that this value's writer made the last change to the extended attribute `name`. The publication then keeps
+    /// that change instead of inheriting the attribute from the replaced value.
+    pub(crate) fn note_xattr_changed_by_writer(&self, name: &str) {
+        self.own_attributes.lock().insert(name.to_owned());
+    }
+
+    pub(crate) fn note_xattr_changed_by_other(&self, name: &str) {
+        self.own_attributes.lock().remove(name);
     }
 
     pub(in crate::store) fn is_xattr_changed_by_writer(&self, name: &str) -> bool {

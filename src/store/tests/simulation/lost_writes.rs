@@ -13,6 +13,7 @@ use super::world::World;
 use crate::error::Result;
 use crate::os::OpenFor;
 use crate::os::{self, SetTime};
+use crate::store::SyncScope;
 use crate::store::base::disk::horizon::is_marked_synced;
 use crate::store::record_file::RecordLookup;
 
@@ -114,7 +115,10 @@ impl World<'_> {
         let id = node(self.store(), path).unwrap();
         let file = self.store().attributes.open_record_for_attributes(id).unwrap().unwrap();
         let _injector = Injector::start(None, Some(("fsync", libc::EIO)));
-        assert_eq!(self.store().attributes.sync_value(id, &file, false).unwrap_err().errno(), libc::EIO);
+        assert_eq!(
+            self.store().attributes.sync_value(id, &file, SyncScope::All).unwrap_err().errno(),
+            libc::EIO
+        );
     }
 
     /// Lets the store delete the values whose own sync has failed, and removes them from the expected states.

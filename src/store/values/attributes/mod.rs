@@ -4,7 +4,7 @@
 pub mod change;
 mod extended;
 mod protection;
-mod sync;
+pub(in crate::store) mod sync;
 
 use std::sync::Arc;
 

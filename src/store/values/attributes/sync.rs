@@ -10,6 +10,13 @@ use crate::os;
 use crate::store::NodeId;
 use crate::store::base::disk::horizon::is_marked_synced;
 
+/// What a sync makes durable: `Data` for fdatasync, and `All` for fsync.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SyncScope {
+    Data,
+    All,
+}
+
 impl AttributeWriter {
     /// Writes a published value's data to the disk, so that a start after a power loss can trust it. Returns whether its
     /// record must be flagged as synced for that.
@@ -22,11 +29,13 @@ impl AttributeWriter {
         Ok(self.base.root.notes_syncs)
     }
 
-    /// fsync of a published value, or fdatasync with `data_only`. The value then survives a power loss, and
-    /// the next start trusts it.
-    pub(crate) fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
+    /// Syncs a published value. It then survives a power loss, and the next start trusts it.
+    pub(crate) fn sync_value(&self, id: NodeId, file: &File, scope: SyncScope) -> Result<()> {
         if self.base.disk.syncs_every_change() || self.base.horizon.was_created_before_last_sync(file) {
-            let sync = |file: &File| if data_only { os::sync_data(file) } else { os::sync_file(file) };
+            let sync = |file: &File| match scope {
+                SyncScope::Data => os::sync_data(file),
+                SyncScope::All => os::sync_file(file),
+            };
             return self.base.horizon.sync_record_or_mark_damaged(id.0, file, sync);
         }
         if !self.base.root.notes_syncs || self.records.is_attached(id) {
