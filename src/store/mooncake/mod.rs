@@ -26,3 +26,4 @@ mod staging;
 mod take_out;
 pub(crate) mod tenant_map;
 pub mod tree;
+mod unlink;

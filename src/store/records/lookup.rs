@@ -176,17 +176,6 @@ impl Records {
         Ok(Arc::clone(&index.tenant_of(id)?.tenant_epoch))
     }
 
-    /// Returns whether a linked value is served from the attached legacy directory, and not from a record of the store.
-    pub(crate) fn is_attached(&self, id: NodeId) -> bool {
-        self.attached_legacy_dir().is_some() && self.base.index.lock().is_attached(id)
-    }
-
-    /// Returns whether `old`, a node that is about to be replaced, exists and has its record in the store rather than in
-    /// the attached legacy directory.
-    pub(in crate::store) fn has_record_in_store(&self, old: Option<NodeId>) -> bool {
-        old.is_some_and(|id| !self.is_attached(id))
-    }
-
     /// Removes a node from its directory in the index, because its record is gone. Also tells the mount to
     /// invalidate the kernel's cached entry.
     pub(in crate::store) fn unlink_node_of_missing_record(&self, id: NodeId) {

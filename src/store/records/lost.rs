@@ -35,7 +35,7 @@ impl Records {
             return Ok(());
         }
         let outcome = if record.pinned || self.base.index.lock().is_never_evicted(id) {
-            self.delete_shadow(&tenant_epoch, &locked.place.key)?;
+            self.retire_old_value(&tenant_epoch, &locked.place.key)?;
             self.delete_rename_leftover_record(&tenant_epoch, &locked.place)?;
             self.quarantine_key(&tenant_epoch, &locked.place, WRITE_ERROR_QUARANTINE_REASON)?;
             Ok(())

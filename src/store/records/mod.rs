@@ -65,9 +65,4 @@ impl Records {
     pub(super) fn key_locks(&self) -> &KeyLocks {
         &self.keys
     }
-
-    /// The legacy directory that is served in place, if there is one.
-    pub(super) fn attached_legacy_dir(&self) -> Option<&AttachedMooncakeDir> {
-        self.attached.as_ref()
-    }
 }

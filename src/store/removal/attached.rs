@@ -53,7 +53,7 @@ impl Remover {
             }
             // A value in a bucket (a file of many values) is only counted here. `delete_scope_from_buckets` below deletes all
             // such values together.
-            if found.layout.place().is_some() || self.records.unlink_legacy_file_in_walk(attached, &found)? {
+            if found.layout.place().is_some() || attached.unlink_file_in_walk(&self.base, &found)? {
                 deleted.fetch_add(1, Ordering::Relaxed);
                 self.base.counters.removed_records.fetch_add(1, Ordering::Relaxed);
             }

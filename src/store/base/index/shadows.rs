@@ -155,12 +155,12 @@ impl Index {
     }
 
     /// Protects a node from eviction while its legacy copy is replaced by a record.
-    pub(in crate::store) fn begin_legacy_replacement(&mut self, id: NodeId) {
+    pub(in crate::store) fn begin_replacement(&mut self, id: NodeId) {
         self.attached.transactions.push(id);
     }
 
-    /// Ends one [`Index::begin_legacy_replacement`] of a node, and with it that call's protection from eviction.
-    pub(in crate::store) fn end_legacy_replacement(&mut self, id: NodeId) {
+    /// Ends one [`Index::begin_replacement`] of a node, and with it that call's protection from eviction.
+    pub(in crate::store) fn end_replacement(&mut self, id: NodeId) {
         if let Some(at) = self.attached.transactions.iter().position(|t| *t == id) {
             self.attached.transactions.swap_remove(at);
         }

@@ -51,7 +51,7 @@ impl NamespaceEditor {
         self.records.flush_deletions()?;
         let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         let went = self.records.remove_dir_if(id, |index| index.child(parent, name) == Some(id))?;
-        // Finish the deferred deletions from Mooncake's files again: the directory's last key may have been evicted since.
+        // Finish the deferred deletions again: the directory's last key may have been evicted since.
         if went {
             self.base.report_directory_gone(&tenant_epoch.tenant, Some(&place.key));
             self.records.flush_deletions()
@@ -161,8 +161,8 @@ impl NamespaceEditor {
                 let why = format!("a key in it would be longer than {longest} bytes");
                 return Err(Error::new(Kind::NameTooLong, why));
             }
-            // Delete any older copy of the key in the attached Mooncake directory, or it would reappear under the old name.
-            self.records.delete_shadow(tenant_epoch, &key)?;
+            // Retire the key's old value, or it would reappear under the old name.
+            self.records.retire_old_value(tenant_epoch, &key)?;
             plan.add_record_and_get_final_key(&tenant_epoch.tenant, key, kind);
             Ok(())
         })

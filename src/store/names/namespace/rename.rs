@@ -309,7 +309,7 @@ impl NamespaceEditor {
             tenant_epoch.number,
             (u64::from(grows) * GRANT_BLOCK_BYTES).saturating_sub(freed),
         )?;
-        self.records.delete_shadow(tenant_epoch, &old.key)?;
+        self.records.retire_old_value(tenant_epoch, &old.key)?;
         // Errors that occur after the file has moved come back in `delete_error` and `synced`, and are returned
         // only after the index is updated.
         let change = rename.key_change();
@@ -347,7 +347,7 @@ impl NamespaceEditor {
         self.records.invalidate_replaced_in_other_dir(replaced, to.dir);
         self.base.counters.renames.fetch_add(1, Ordering::Relaxed);
         synced?;
-        self.records.delete_shadow_or_retry_later(tenant_epoch, &new.key);
+        self.records.retire_old_value_or_retry_later(tenant_epoch, &new.key);
         Ok(replaced)
     }
 

@@ -82,7 +82,7 @@ impl Recovery {
         let mut found = scan.found.into_inner();
         for (tenant, key) in std::mem::take(&mut found.stale) {
             step!("attach.retire");
-            self.records.unlink_legacy_files_of_key(&tenant, &key)?;
+            attached.unlink_files_of_key(&self.base, &tenant, &key)?.outcome?;
         }
         self.delete_duplicate_legacy_files(attached, &mut found)?;
         attached.delete_values_and_clean_buckets(&std::mem::take(&mut found.packed))?;
@@ -111,7 +111,7 @@ impl Recovery {
                 && attached.tree.open_record(Layout::Canonical, &duplicate.storage_key)?.is_some();
             if canonical {
                 step!("attach.retire");
-                self.records.unlink_legacy_file_unless_replaced(attached, &duplicate)?.outcome?;
+                attached.unlink_file_unless_replaced(&self.base, &duplicate)?.outcome?;
             } else if attached.tree.open_record(duplicate.layout, &duplicate.storage_key)?.is_some() {
                 found.duplicates.push(duplicate);
             }

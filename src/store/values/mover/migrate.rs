@@ -163,7 +163,7 @@ impl RecordMover {
             // The new record must be durable before the copy in the Mooncake directory is deleted.
             shard.sync()?;
         }
-        self.records.delete_shadow_or_retry_later(tenant_epoch, &place.key);
+        self.records.retire_old_value_or_retry_later(tenant_epoch, &place.key);
         Ok(true)
     }
 }

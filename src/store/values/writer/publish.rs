@@ -448,7 +448,7 @@ impl ValueWriter {
         linked
     }
 
-    /// Counts a publication, syncs its shard if the value must last, and deletes the key's shadow.
+    /// Counts a publication, syncs its shard if the value must last, and retires the key's old value.
     fn finish_publication(&self, staged: &Staged, put: &PublicationState) -> Result<()> {
         self.records.save_file_handle_in_node(staged.node, &staged.file);
         if !put.still_open
@@ -464,7 +464,7 @@ impl ValueWriter {
         if self.base.disk.syncs_every_change() || put.must_last {
             put.shard.sync()?;
         }
-        self.records.delete_shadow_or_retry_later(&staged.tenant_epoch, &put.place.key);
+        self.records.retire_old_value_or_retry_later(&staged.tenant_epoch, &put.place.key);
         Ok(())
     }
 
