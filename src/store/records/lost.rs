@@ -23,7 +23,7 @@ impl Records {
             Err(_) if is_gone(&self.base.index.lock()) => return Ok(()),
             lease => lease?,
         };
-        let Some(locked) = self.lock_key(id)?.filter(|_| !self.is_attached(id)) else {
+        let Some(locked) = self.lock_key(id)?.filter(|_| self.has_record_in_store(Some(id))) else {
             return Ok(());
         };
         let RecordLookup::Record(file, attr, record) =

@@ -95,7 +95,9 @@ impl NamespaceEditor {
                 continue;
             }
             let ResolvedRename { tenant_epoch, old, new, .. } = &rename;
-            self.copy_mooncake_values_for_rename(&rename)?;
+            for moved in rename.exchange_partner().into_iter().chain([rename.id]) {
+                self.mover.ensure_records_in_subtree(moved)?;
+            }
             let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
             self.prepare_rename(&rename)?;
 
@@ -212,18 +214,6 @@ impl NamespaceEditor {
             (None, RenameHow::Exchange) => Err(key_not_found_error(&new.key)),
             _ => Ok(ResolvedRename { from, to, how, tenant_epoch, id, target, old, new }),
         }
-    }
-
-    /// Copies the values that a rename affects from the attached Mooncake directory into the store, since the key inside a
-    /// Mooncake file cannot be changed.
-    fn copy_mooncake_values_for_rename(&self, rename: &ResolvedRename<'_>) -> Result<()> {
-        let migrate_subtree = |top| {
-            self.mover
-                .mooncake_values_in_subtree(top)?
-                .into_iter()
-                .try_for_each(|id| self.mover.ensure_record(id))
-        };
-        rename.exchange_partner().into_iter().chain([rename.id]).try_for_each(migrate_subtree)
     }
 
     /// Makes sure that each directory to be renamed has a record, which will replace the target's record. Also

@@ -95,9 +95,14 @@ impl RecordMover {
         Ok(!tenant_epoch.relocation.has_unfinished_directory_rename())
     }
 
+    /// Gives every value at or below `top` a record of its own, which a rename needs.
+    pub(in crate::store) fn ensure_records_in_subtree(&self, top: NodeId) -> Result<()> {
+        self.mooncake_values_in_subtree(top)?.into_iter().try_for_each(|id| self.ensure_record(id))
+    }
+
     /// Lists the values in a subtree that are served in place from a Mooncake directory. A rename must first copy them into
     /// the store, because the key inside a Mooncake file cannot be changed.
-    pub(in crate::store) fn mooncake_values_in_subtree(&self, id: NodeId) -> Result<Vec<NodeId>> {
+    fn mooncake_values_in_subtree(&self, id: NodeId) -> Result<Vec<NodeId>> {
         let mut nodes = {
             let index = self.base.index.lock();
             if index.attached.served.keys == 0 || index.linked(id).is_err() {

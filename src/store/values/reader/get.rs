@@ -121,9 +121,9 @@ impl ValueReader {
         self.base.horizon.check_for_writeback_damage(id.0, &value.file, &value.attr)
     }
 
-    /// Returns whether an open value's time to live has passed. A value in Mooncake's files is not checked.
+    /// Returns whether an open value's time to live has passed. A value without a record is not checked.
     fn is_value_expired(&self, id: NodeId, value: &OpenValue) -> Result<bool> {
-        Ok(value.span.is_none()
+        Ok(value.is_record()
             && self.lifetimes.refresh_deadline_and_check_expired(id, &value.file, &value.attr)?)
     }
 
@@ -170,7 +170,7 @@ impl ValueReader {
     /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a writer, to give
     /// it a record of its own.
     pub(crate) fn must_read_whole_value_before_open(&self, id: NodeId, writes: bool) -> bool {
-        self.verifies_at_open(id) || (writes && self.records.is_attached(id))
+        self.verifies_at_open(id) || (writes && !self.records.has_record_in_store(Some(id)))
     }
 
     /// The target of a symbolic link.
