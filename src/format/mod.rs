@@ -5,6 +5,7 @@ mod cursor;
 pub mod evidence;
 pub mod layout;
 pub mod legacy;
+pub mod order;
 pub mod record;
 pub mod renamed_directory;
 pub mod retentions;

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use super::Recovery;
 use crate::config::Durability;
 use crate::error::Result;
-use crate::format::layout;
+use crate::format::{layout, order};
 use crate::key::Digest;
 use crate::long_step::{LongStep, LongStepKind};
 use crate::os::Dir;
@@ -19,11 +19,6 @@ use crate::store::base::index::{Index, NodeId};
 use crate::store::base::policy::Heat;
 use crate::store::base::root::root_file::RootFileReplacement;
 
-/// The header of the current format. An entry for each key follows, next victim first: the key's digest, and one byte
-/// of eviction policy state (`Heat`).
-const MAGIC: &[u8; 16] = b"FENCEFS-ORDER-2\n";
-/// The header of version 1, in which only digests follow.
-const VERSION_1_MAGIC: &[u8; 16] = b"FENCEFS-ORDER-1\n";
 /// The rank of a value that the file `order` does not list. It sorts after all others.
 pub(in crate::store) const NO_SAVED_EVICTION_RANK: u32 = u32::MAX;
 
@@ -63,23 +58,13 @@ fn bucket_of(high: u64, keys: usize) -> usize {
 
 impl SavedEvictionOrder {
     /// Parses the file `order`, as far as it is complete. Returns `None` if its header is unknown.
-    pub(in crate::store) fn read(mut file: impl Read) -> Option<SavedEvictionOrder> {
-        let mut magic = [0; MAGIC.len()];
-        let heats = match file.read_exact(&mut magic) {
-            Ok(()) if magic == *MAGIC => 1,
-            Ok(()) if magic == *VERSION_1_MAGIC => 0,
-            _ => return None,
-        };
+    pub(in crate::store) fn read(file: impl Read) -> Option<SavedEvictionOrder> {
+        let entries = order::decode(file)?;
         let mut saved_order = Vec::new();
-        let mut line = [Heat::default().byte(); 17];
         let step = LongStep::begin(LongStepKind::ReadingOrder);
-        while saved_order.len() < NO_SAVED_EVICTION_RANK as usize
-            && file.read_exact(&mut line[..16 + heats]).is_ok()
-        {
-            let [digest @ .., heat] = line;
-            let saved_rank =
-                SavedEvictionRank { rank: saved_order.len() as u32, heat: Heat::from_byte(heat) };
-            saved_order.push((Digest::from_u128(u128::from_le_bytes(digest)).high(), saved_rank));
+        for (rank, (digest, heat)) in (0..NO_SAVED_EVICTION_RANK).zip(entries) {
+            let heat = heat.map_or_else(Heat::default, Heat::from_byte);
+            saved_order.push((digest.high(), SavedEvictionRank { rank, heat }));
             if saved_order.len().is_multiple_of(KEYS_PER_PROGRESS_REPORT) {
                 step.advance(KEYS_PER_PROGRESS_REPORT);
             }
@@ -110,24 +95,17 @@ impl SavedEvictionOrder {
 pub(super) fn create_order_file(root: &Dir) -> Result<RootFileReplacement<'_>> {
     step!("order.write");
     let mut file = RootFileReplacement::create(root, layout::ORDER, Durability::Fsync)?;
-    file.write(MAGIC)?;
+    file.write(order::MAGIC)?;
     Ok(file)
-}
-
-/// Encodes a key's entry in the saved eviction order: its digest, and a byte of eviction policy state.
-pub(super) fn encode_order_entry(digest: Digest, heat: Heat) -> [u8; 17] {
-    let mut line = [heat.byte(); 17];
-    line[..16].copy_from_slice(&digest.to_u128().to_le_bytes());
-    line
 }
 
 impl Index {
     /// Encodes a node's entry in the file `order`. Returns `None` if the node is not a linked value.
-    fn order_file_entry_of(&self, id: NodeId, heat: Heat) -> Option<[u8; 17]> {
+    fn order_file_entry_of(&self, id: NodeId, heat: Heat) -> Option<[u8; order::ENTRY_BYTES]> {
         let node = self.linked(id).ok().filter(|n| n.dir.is_none())?;
         let tenant_epoch = &self.tenant_of(id).ok()?.tenant_epoch;
         let key = self.key_of(id.slot()).ok()?;
-        Some(encode_order_entry(Digest::of(&tenant_epoch.tenant, key.as_bytes(), node.kind), heat))
+        Some(order::encode_entry(Digest::of(&tenant_epoch.tenant, key.as_bytes(), node.kind), heat.byte()))
     }
 }
 

@@ -18,8 +18,8 @@ use crate::format::checkpoint::{
     CheckpointEntry, DirectoryPart, Moment, RunningChecksum, SHARD_COUNT_MEANING_REMOVED, TenantPart,
     encode_entry, encode_head,
 };
-use crate::format::layout;
 use crate::format::retentions::{self, Retention};
+use crate::format::{layout, order};
 use crate::key::{Digest, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
 use crate::os::{self, Timespec};
@@ -365,9 +365,8 @@ impl CheckpointPlan {
                 encoded.keys += 1;
                 if with_order {
                     nodes.write_key_into(slot, &mut key);
-                    encoded
-                        .order
-                        .extend(order_file::encode_order_entry(Digest::of(tenant, &key, node.kind), heat));
+                    let digest = Digest::of(tenant, &key, node.kind);
+                    encoded.order.extend(order::encode_entry(digest, heat.byte()));
                 }
             }
         }
