@@ -68,6 +68,7 @@ use serde::Serialize;
 use super::attached::AttachedMooncakeDir;
 use super::deferred::DeferredBucketDeletions;
 use super::entry::{Rejected, Why};
+use super::take_out::Punch;
 use super::tenant_map::{TenantMap, TenantRule};
 use super::tree::Tree;
 use crate::config::AttachLegacy;
@@ -148,7 +149,7 @@ impl AttachedMooncakeDir {
             for pack in whole {
                 step!("attach.retire");
                 let gone = gone.get(&pack);
-                packs.delete_selected_values(pack, true, &|value| {
+                packs.delete_selected_values(pack, Punch::AllUnused, &|value| {
                     gone.is_some_and(|gone| gone.contains(&value.place.key_at))
                 })?;
             }

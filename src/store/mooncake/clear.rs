@@ -2,6 +2,7 @@
 
 use super::attached::AttachedMooncakeDir;
 use super::entry::{LegacyFile, Rejected, TreeEntry, Why};
+use super::take_out::Punch;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Packed, Part, StorageKey};
 use crate::scope::Scope;
@@ -50,7 +51,7 @@ impl AttachedMooncakeDir {
         let mut open = None;
         for pack in whole {
             step!("removal.legacy");
-            if packs.delete_selected_values(pack, false, &is_selected)?.is_open {
+            if packs.delete_selected_values(pack, Punch::DeletedValues, &is_selected)?.is_open {
                 open.get_or_insert(pack);
             }
         }

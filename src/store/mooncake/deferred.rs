@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::thread::ThreadId;
 
 use super::packs::MooncakePackFiles;
+use super::take_out::Punch;
 use crate::error::Result;
 use crate::format::legacy::{Pack, Place};
 use crate::sync::{Mutex, scheduled_thread_id};
@@ -102,7 +103,7 @@ impl DeferredBucketDeletions {
         // Keep the values in the deferred list until they are deleted, so that a concurrent `delete_value_now_if_deferred`
         // still finds them and waits for the deletion.
         let Some(places) = self.0.lock().values.get(&pack).cloned() else { return Ok(()) };
-        packs.delete_selected_values(pack, false, &|value| places.contains(&value.place))?;
+        packs.delete_selected_values(pack, Punch::DeletedValues, &|value| places.contains(&value.place))?;
         let mut state = self.0.lock();
         if let Some(left) = state.values.get_mut(&pack) {
             left.retain(|place| !places.contains(place));

@@ -69,13 +69,21 @@ impl RecordsDirOrParent {
     }
 }
 
+/// What a Mooncake directory is opened for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Its files are only read, as by an import.
+    Read,
+    /// A mount serves it in place, and may change its files.
+    Serve,
+}
+
 /// The files with many values each (packs) in one of Mooncake's storage directories.
 #[derive(Debug)]
 pub(in crate::store) struct MooncakePackFiles {
     pub(super) dir: Dir,
     location: RecordsDirOrParent,
-    /// Whether a mount serves the directory in place, so that fencefs may change its files. An import only reads them.
-    in_place: bool,
+    purpose: Purpose,
     /// Disk blocks that the store keeps allocated for emergencies. They are freed if a full disk prevents a change to a
     /// bucket. Set when the directory is attached.
     pub(super) spare: SpareDiskBlocks,
@@ -96,11 +104,11 @@ pub(super) fn read_error(e: io::Error) -> Error {
 }
 
 impl MooncakePackFiles {
-    pub(super) fn new(dir: Dir, location: RecordsDirOrParent, in_place: bool) -> MooncakePackFiles {
+    pub(super) fn new(dir: Dir, location: RecordsDirOrParent, purpose: Purpose) -> MooncakePackFiles {
         MooncakePackFiles {
             dir,
             location,
-            in_place,
+            purpose,
             spare: SpareDiskBlocks::default(),
             known: OnceLock::new(),
             unfreed: Mutex::default(),
@@ -145,7 +153,7 @@ impl MooncakePackFiles {
         for (pack, has) in parts {
             match has {
                 // The offset allocator's pool cannot be served in place: single values cannot be deleted from it.
-                (values, index) if self.in_place && pack == Pack::Pool => {
+                (values, index) if self.purpose == Purpose::Serve && pack == Pack::Pool => {
                     let parts = [(values, Part::Values), (index, Part::Index)]
                         .into_iter()
                         .filter(|(is_there, _)| *is_there);

@@ -27,6 +27,15 @@ use crate::store::base::disk::AppliedDiskChange;
 const UNFINISHED_INDEX_SUFFIX: &str = ".new";
 const PUNCH_HOLE_FLAGS: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
 
+/// The bytes of a bucket that a deletion frees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Punch {
+    /// Those of the values that this daemon has deleted.
+    DeletedValues,
+    /// Also those of the values that earlier daemons deleted from the index but did not punch out.
+    AllUnused,
+}
+
 /// The result of deleting values from a bucket.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct BucketDeletionOutcome {
@@ -37,24 +46,23 @@ pub(in crate::store) struct BucketDeletionOutcome {
 }
 
 impl MooncakePackFiles {
-    /// Deletes the values that `is_selected` selects from a bucket. With `tidy`, also frees the space of values that
-    /// earlier daemons deleted from the index but did not punch out.
-    pub(in crate::store) fn delete_selected_values(
+    /// Deletes the values that `is_selected` selects from a bucket.
+    pub(super) fn delete_selected_values(
         &self,
         pack: Pack,
-        tidy: bool,
+        punch: Punch,
         is_selected: &dyn Fn(&Packed) -> bool,
     ) -> Result<BucketDeletionOutcome> {
-        self.delete_values_with_partial_outcome(pack, tidy, is_selected)?.outcome
+        self.delete_values_with_partial_outcome(pack, punch, is_selected)?.outcome
     }
 
     /// Deletes the selected values from a bucket, and tells how far a failed call got. An error inside the returned
     /// `AppliedDiskChange` means that the values are deleted, and only syncing or freeing their space failed. Any earlier
     /// failure is returned as the outer error.
-    pub(in crate::store) fn delete_values_with_partial_outcome(
+    pub(super) fn delete_values_with_partial_outcome(
         &self,
         pack: Pack,
-        tidy: bool,
+        punch: Punch,
         is_selected: &dyn Fn(&Packed) -> bool,
     ) -> Result<AppliedDiskChange<BucketDeletionOutcome>> {
         // Holding this lock throughout ensures that only one bucket is changed at a time.
@@ -82,7 +90,10 @@ impl MooncakePackFiles {
                 outcome: finished.outcome.map(|()| BucketDeletionOutcome { values, is_open: false }),
             });
         }
-        if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(is_selected)) {
+        if punch == Punch::DeletedValues
+            && gone.is_empty()
+            && !unfreed.get(&pack).is_some_and(|left| left.iter().any(is_selected))
+        {
             return Ok(AppliedDiskChange { outcome: Ok(BucketDeletionOutcome::default()) });
         }
         // From here on, an error may leave the values deleted from the index with their bytes still in the bucket. List
@@ -111,7 +122,7 @@ impl MooncakePackFiles {
             // freed values would be served as zeros.
             let synced = os::sync_data(&index).and_then(|()| self.dir.sync());
             if let Err(e) =
-                synced.and_then(|()| self.punch_holes_for_deleted_values(pack, &attr, tidy, &kept, left))
+                synced.and_then(|()| self.punch_holes_for_deleted_values(pack, &attr, punch, &kept, left))
             {
                 return Ok(AppliedDiskChange { outcome: Err(e) });
             }
@@ -154,12 +165,12 @@ impl MooncakePackFiles {
     }
 
     /// Punches holes for the values in `unfreed` that no reader has open, and drops those values from the list. With
-    /// `tidy`, also punches out every other range that belongs to no kept or open value.
+    /// [`Punch::AllUnused`], also punches out every other range that belongs to no kept or open value.
     fn punch_holes_for_deleted_values(
         &self,
         pack: Pack,
         attr: &Attr,
-        tidy: bool,
+        punch: Punch,
         kept: &[Packed],
         unfreed: &mut Vec<Packed>,
     ) -> Result<()> {
@@ -177,7 +188,7 @@ impl MooncakePackFiles {
         }
         for gap in unused_byte_ranges(kept, &open, attr.size_bytes) {
             let mut inside = closed.range(gap.offset..gap.end()).map(|(_, value)| *value).peekable();
-            if !tidy && inside.peek().is_none() {
+            if punch == Punch::DeletedValues && inside.peek().is_none() {
                 continue;
             }
             step!("bucket.punch");

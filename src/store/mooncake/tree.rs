@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 
 use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
 use super::packs::{
-    LOCK_FILE, MooncakePackFiles, PackEntry, RecordsDirOrParent, attr_of_packed_value, entries_of, read_error,
+    LOCK_FILE, MooncakePackFiles, PackEntry, Purpose, RecordsDirOrParent, attr_of_packed_value, entries_of,
+    read_error,
 };
 use super::recognise;
 use super::tenant_map::TenantMap;
@@ -57,19 +58,19 @@ impl Tree {
     /// Opens Mooncake's storage directory `dir` for reading, whichever backend wrote it. Files that hold one key each
     /// are expected in the subdirectory `fsdir`, or in `dir` itself if `dir` is named `fsdir`.
     pub fn open(dir: &Path, fsdir: &Path, tenants: TenantMap) -> Result<Tree> {
-        Tree::open_storage(dir, fsdir, tenants, false)
+        Tree::open_storage(dir, fsdir, tenants, Purpose::Read)
     }
 
     /// Opens a storage directory to serve and change it in place. Creates `fsdir` if it is missing, so that
     /// the directory is still recognised after its last bucket is deleted.
     pub fn open_to_serve(dir: &Path, fsdir: &Path, tenants: TenantMap) -> Result<Tree> {
-        let tree = Tree::open_storage(dir, fsdir, tenants.clone(), true)?;
+        let tree = Tree::open_storage(dir, fsdir, tenants.clone(), Purpose::Serve)?;
         tree.packs.require_hole_punching_support()?;
         if find_per_key_records_dir(&tree.path, fsdir)?.is_some() || tree.path.ends_with(fsdir) {
             return Ok(tree);
         }
         create_per_key_records_dir(&tree.fsdir, fsdir)?;
-        Tree::open_storage(dir, fsdir, tenants, true)
+        Tree::open_storage(dir, fsdir, tenants, Purpose::Serve)
     }
 
     /// Passes on the store's spare disk blocks, which are freed if a full disk prevents a change to a Mooncake file.
@@ -77,20 +78,20 @@ impl Tree {
         self.packs.spare = spare.clone();
     }
 
-    fn open_storage(dir: &Path, fsdir_name: &Path, tenants: TenantMap, in_place: bool) -> Result<Tree> {
+    fn open_storage(dir: &Path, fsdir_name: &Path, tenants: TenantMap, purpose: Purpose) -> Result<Tree> {
         let storage_path = dir
             .canonicalize()
             .map_err(|e| Error::os(format!("cannot find the legacy directory {}", dir.display()), e))?;
         let Some((fsdir, fsdir_path)) = find_per_key_records_dir(&storage_path, fsdir_name)? else {
-            return Tree::open_without_per_key_dir(storage_path, fsdir_name, tenants, in_place);
+            return Tree::open_without_per_key_dir(storage_path, fsdir_name, tenants, purpose);
         };
         let storage = Dir::open_unmarked(&storage_path)?;
         let parent = if is_same_directory(&fsdir, &storage)? { None } else { Some(storage) };
         let (packs, unread_parent_packs) = if parent.is_some() {
-            choose_pack_files_to_read(&fsdir_path, &storage_path, in_place)?
+            choose_pack_files_to_read(&fsdir_path, &storage_path, purpose)?
         } else {
             // The directory of per-key files is the storage directory itself, whose buckets must not be listed twice.
-            (open_packs(&storage_path, RecordsDirOrParent::Fsdir, in_place)?, None)
+            (open_packs(&storage_path, RecordsDirOrParent::Fsdir, purpose)?, None)
         };
         let mooncake_lock = packs.lock_out_mooncake().map_err(|e| e.context(storage_path.display()))?;
         Ok(Tree {
@@ -111,9 +112,9 @@ impl Tree {
         path: PathBuf,
         fsdir_name: &Path,
         tenants: TenantMap,
-        in_place: bool,
+        purpose: Purpose,
     ) -> Result<Tree> {
-        let packs = open_packs(&path, RecordsDirOrParent::Fsdir, in_place)?;
+        let packs = open_packs(&path, RecordsDirOrParent::Fsdir, purpose)?;
         let storage = Dir::open_unmarked(&path)?;
         let mooncake_lock = packs.lock_out_mooncake().map_err(|e| e.context(path.display()))?;
         let (readable, rejected) = packs.list_usable_and_rejected_packs()?;
@@ -125,7 +126,7 @@ impl Tree {
         }
         let has_ranks =
             entries_of(&storage)?.iter().any(|entry| recognise::is_sglang_rank_dir_name(&entry.name));
-        if readable.is_empty() && (in_place || !has_ranks) {
+        if readable.is_empty() && (purpose == Purpose::Serve || !has_ranks) {
             return Err(not_a_storage_dir_error(&path, &storage, fsdir_name)?);
         }
         Ok(Tree {
@@ -282,10 +283,9 @@ impl Tree {
         let has_ranks =
             entries.iter().any(|entry| recognise::is_sglang_rank_dir_name(&entry.name)) && !nested.is_empty();
         entries.retain(|entry| !nested.iter().any(|rejected| *rejected.path == *entry.name));
-        let canonical = entries.iter().any(|e| is_shard_dir_of_layout(e, true));
-        let (levels, others): (Vec<_>, Vec<_>) = entries
-            .into_iter()
-            .partition(|e| is_shard_dir_of_layout(e, true) || is_shard_dir_of_layout(e, false));
+        let canonical = entries.iter().any(is_canonical_shard_dir);
+        let (levels, others): (Vec<_>, Vec<_>) =
+            entries.into_iter().partition(|e| is_canonical_shard_dir(e) || is_legacy_shard_dir(e));
         let has_layout = !levels.is_empty() || !packs.is_empty() || has_ranks;
         let walk = TreeWalk { tree: self, visit, canonical, has_levels: !levels.is_empty(), has_layout };
         for entry in others {
@@ -421,18 +421,18 @@ fn is_same_directory(a: &Dir, b: &Dir) -> Result<bool> {
     Ok(identity(a)? == identity(b)?)
 }
 
-fn open_packs(dir: &Path, location: RecordsDirOrParent, in_place: bool) -> Result<MooncakePackFiles> {
-    Ok(MooncakePackFiles::new(Dir::open_unmarked(dir)?, location, in_place))
+fn open_packs(dir: &Path, location: RecordsDirOrParent, purpose: Purpose) -> Result<MooncakePackFiles> {
+    Ok(MooncakePackFiles::new(Dir::open_unmarked(dir)?, location, purpose))
 }
 
 /// Returns Mooncake's multi-value files to read (in `fsdir`, or if it has none in `parent`), and any only to report.
 fn choose_pack_files_to_read(
     fsdir: &Path,
     parent: &Path,
-    in_place: bool,
+    purpose: Purpose,
 ) -> Result<(MooncakePackFiles, Option<MooncakePackFiles>)> {
-    let in_fsdir = open_packs(fsdir, RecordsDirOrParent::Fsdir, in_place)?;
-    let in_parent = open_packs(parent, RecordsDirOrParent::Parent, in_place)?;
+    let in_fsdir = open_packs(fsdir, RecordsDirOrParent::Fsdir, purpose)?;
+    let in_parent = open_packs(parent, RecordsDirOrParent::Parent, purpose)?;
     Ok(if in_fsdir.is_empty()? { (in_parent, None) } else { (in_fsdir, Some(in_parent)) })
 }
 
@@ -448,15 +448,14 @@ fn not_a_storage_dir_error(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error
     Ok(Error::new(Kind::NotFound, format!("{} is not a Mooncake storage directory: {hint}", path.display())))
 }
 
-/// Returns whether `entry` is a shard directory of Mooncake's hashed layout, with two hex digits (if `canonical` is true),
-/// or of its older layout, with one letter.
-fn is_shard_dir_of_layout(entry: &DirEntry, canonical: bool) -> bool {
-    entry.kind == EntryType::Dir
-        && if canonical {
-            Shards::MANY.is_level(&entry.name)
-        } else {
-            matches!(entry.name[..], [b'a'..=b'p'])
-        }
+/// Returns whether `entry` is a shard directory of Mooncake's hashed layout, with two hex digits.
+fn is_canonical_shard_dir(entry: &DirEntry) -> bool {
+    entry.kind == EntryType::Dir && Shards::MANY.is_level(&entry.name)
+}
+
+/// Returns whether `entry` is a shard directory of Mooncake's older layout, with one letter.
+fn is_legacy_shard_dir(entry: &DirEntry) -> bool {
+    entry.kind == EntryType::Dir && matches!(entry.name[..], [b'a'..=b'p'])
 }
 
 struct TreeWalk<'a> {
@@ -473,7 +472,8 @@ struct TreeWalk<'a> {
 impl TreeWalk<'_> {
     /// Walks one top-level shard directory and everything below it.
     fn walk_upper_shard(&self, level: &DirEntry, walker: &WalkThread<'_>) -> Result<()> {
-        let canonical = Shards::MANY.is_level(&level.name);
+        let is_shard_dir =
+            if Shards::MANY.is_level(&level.name) { is_canonical_shard_dir } else { is_legacy_shard_dir };
         let Some((dir, entries)) = self.open_and_list_dir(&self.tree.fsdir, &[], &level.name)? else {
             return Ok(());
         };
@@ -481,7 +481,7 @@ impl TreeWalk<'_> {
             if walker.should_stop() {
                 return Ok(());
             }
-            if is_shard_dir_of_layout(&entry, canonical) {
+            if is_shard_dir(&entry) {
                 self.walk_lower_shard(&dir, &level.name, &entry.name, walker)?;
             } else {
                 self.report_unexpected_entry(&dir, &level.name, &entry)?;

@@ -2,6 +2,7 @@
 
 use super::attached::AttachedMooncakeDir;
 use super::entry::{Layout, LegacyFile};
+use super::take_out::Punch;
 use crate::error::{Error, Result};
 use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::store::base::Base;
@@ -58,10 +59,11 @@ impl AttachedMooncakeDir {
     fn delete_value_from_disk(&self, base: &Base, found: &LegacyFile) -> Result<AppliedDiskChange<bool>> {
         if let Layout::Packed(pack, place) = found.layout {
             step!("retire.unlink");
-            let taken = self
-                .tree
-                .packs()
-                .delete_values_with_partial_outcome(pack, false, &|value| value.place == place)?;
+            let taken = self.tree.packs().delete_values_with_partial_outcome(
+                pack,
+                Punch::DeletedValues,
+                &|value| value.place == place,
+            )?;
             step!("retire.unlinked");
             return Ok(AppliedDiskChange { outcome: taken.outcome.map(|taken| taken.values > 0) });
         }
