@@ -25,6 +25,7 @@
 //! - A tenant that never evicts cannot take the fractions that belong to other tenants' reserves, and gets EDQUOT.
 
 use super::Evictor;
+use super::victim::AwaitedBy;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::key::TenantNumber;
@@ -184,7 +185,7 @@ impl Evictor {
             crate::at_once::require_blocking_allowed("an eviction")?;
             match found {
                 Search::Found(victim) => {
-                    self.evict_and_update_counters(victim, Reason::TenantQuota, true)?;
+                    self.evict_and_update_counters(victim, Reason::TenantQuota, AwaitedBy::Client)?;
                     evicted += 1;
                 }
                 Search::Again => {}

@@ -4,6 +4,7 @@
 //! evicts for them, since most readers close their files soon. `meter/holdings.rs` refuses a tenant that cannot pay.
 
 use super::Evictor;
+use super::victim::AwaitedBy;
 use crate::at_once::require_blocking_allowed;
 use crate::error::Result;
 use crate::store::base::counting::counters::Reason;
@@ -41,7 +42,8 @@ impl Evictor {
             require_blocking_allowed("an eviction")?;
             if let Some((id, bytes)) = victim {
                 // The status reports a key that cannot be deleted.
-                let Ok(is_gone) = self.evict_and_update_counters(id, Reason::TenantQuota, true) else {
+                let Ok(is_gone) = self.evict_and_update_counters(id, Reason::TenantQuota, AwaitedBy::Client)
+                else {
                     break;
                 };
                 evicted_bytes += if is_gone { bytes } else { 0 };

@@ -41,6 +41,7 @@
 use super::Evictor;
 use super::admission::EvictionOutcome;
 use super::relief::DiskEvictionPurpose;
+use super::victim::AwaitedBy;
 use super::victims::{EvictionRequester, VictimChooser};
 use crate::at_once::assert_off_event_loop;
 use crate::config::limits;
@@ -103,21 +104,20 @@ impl Evictor {
         assert_off_event_loop("eviction");
         let reason =
             if by == EvictionRequester::Command { Reason::Command } else { level.limit.eviction_reason() };
+        let awaited_by = if by.tenant().is_some() { AwaitedBy::Client } else { AwaitedBy::Nobody };
         let _batch = self.records.batch_deletions();
         let mut victims = VictimChooser::new(self, level, by);
         let mut keys = 0;
         let end = loop {
             match victims.claim_next(turn) {
-                Ok(victim) => {
-                    match self.evict_and_update_counters(victim.id, reason, by.tenant().is_some()) {
-                        Ok(true) => {
-                            keys += 1;
-                            victims.note_evicted(&victim);
-                        }
-                        Ok(false) => {}
-                        Err(_) => victims.stuck.push(victim.id),
+                Ok(victim) => match self.evict_and_update_counters(victim.id, reason, awaited_by) {
+                    Ok(true) => {
+                        keys += 1;
+                        victims.note_evicted(&victim);
                     }
-                }
+                    Ok(false) => {}
+                    Err(_) => victims.stuck.push(victim.id),
+                },
                 Err(end @ (EvictionOutcome::Enough | EvictionOutcome::MayPass)) => break end,
                 Err(end) if by.tenant().is_none() => break end,
                 Err(_) if self.reclaim_directories_for_space(level.limit) => {}
@@ -156,7 +156,7 @@ impl Evictor {
         let _batch = self.records.batch_deletions();
         for victim in keys.into_iter().filter_map(|id| self.claim_victim_above_reserve(id, place)) {
             // The error is ignored, because the ordinary eviction that follows skips a key that cannot be deleted.
-            drop(self.evict_and_update_counters(victim.id, Reason::Quota, true));
+            drop(self.evict_and_update_counters(victim.id, Reason::Quota, AwaitedBy::Client));
         }
     }
 }

@@ -12,16 +12,28 @@ use crate::store::base::report::errors::ErrorSubject;
 use crate::store::counters::Reason;
 use crate::store::records::lookup::LockedKey;
 
+/// Who waits for an eviction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AwaitedBy {
+    Nobody,
+    /// A client's operation. The counters record an inline eviction.
+    Client,
+}
+
 impl Evictor {
     /// Evicts one value, and returns whether it did. If the value has changed since it was chosen, it is kept and the
     /// result is `false`.
     pub(in crate::store) fn evict(&self, id: NodeId, reason: Reason) -> Result<bool> {
-        self.evict_and_update_counters(id, reason, false)
+        self.evict_and_update_counters(id, reason, AwaitedBy::Nobody)
     }
 
-    /// Like [`Evictor::evict`]. If a client's operation `waited` for the eviction, the counters record it as an inline
-    /// eviction.
-    pub(super) fn evict_and_update_counters(&self, id: NodeId, reason: Reason, waited: bool) -> Result<bool> {
+    /// Like [`Evictor::evict`], for an eviction that a client may wait for.
+    pub(super) fn evict_and_update_counters(
+        &self,
+        id: NodeId,
+        reason: Reason,
+        awaited_by: AwaitedBy,
+    ) -> Result<bool> {
         let Ok((tenant_epoch, _)) = self.records.tenant_epoch_and_record_path(id) else { return Ok(false) };
         let evicted = self.evict_unless_changed(id, &tenant_epoch, reason);
         self.records.account_for_open_deleted_records(1);
@@ -31,6 +43,7 @@ impl Evictor {
         }
         let counters = [&*self.base.counters, &*tenant_epoch.counters];
         if let Ok(Some(bytes)) = evicted {
+            let waited = awaited_by == AwaitedBy::Client;
             counters.iter().for_each(|counters| counters.count_evicted(reason, bytes, waited));
         } else if let Err(e) = &evicted {
             counters.iter().for_each(|counters| _ = counters.eviction_errors.fetch_add(1, Ordering::Relaxed));

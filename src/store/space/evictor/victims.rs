@@ -74,12 +74,21 @@ impl EvictionRequester {
     }
 }
 
+/// The keys among which a victim was found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum VictimSource {
+    /// The keys that no reserve keeps from this eviction.
+    Unreserved,
+    /// The keys that a reserve protects, which a put takes only if there are no others.
+    Reserve,
+}
+
 /// A key that no other evictor chooses until this is dropped. Dropping it locks the index.
 pub(super) struct ClaimedVictim<'a> {
     evictor: &'a Evictor,
     pub(super) id: NodeId,
     bytes: u64,
-    is_from_reserve: bool,
+    source: VictimSource,
 }
 
 impl<'a> ClaimedVictim<'a> {
@@ -87,11 +96,11 @@ impl<'a> ClaimedVictim<'a> {
         evictor: &'a Evictor,
         index: &mut Index,
         id: NodeId,
-        is_from_reserve: bool,
+        source: VictimSource,
         place: PutQueuePosition,
     ) -> Self {
         index.begin_eviction(id, place);
-        ClaimedVictim { evictor, id, bytes: index.charge_of(id), is_from_reserve }
+        ClaimedVictim { evictor, id, bytes: index.charge_of(id), source }
     }
 }
 
@@ -123,7 +132,7 @@ pub(super) struct VictimChooser<'a> {
 enum VictimChoice {
     Take {
         id: NodeId,
-        is_from_reserve: bool,
+        source: VictimSource,
     },
     /// Wait, because the keys that other threads are already evicting will free enough.
     Wait,
@@ -154,14 +163,8 @@ impl<'a> VictimChooser<'a> {
                 return Err(EvictionOutcome::Enough);
             }
             match self.find_victim(&mut index) {
-                VictimChoice::Take { id, is_from_reserve } => {
-                    return Ok(ClaimedVictim::claim(
-                        evictor,
-                        &mut index,
-                        id,
-                        is_from_reserve,
-                        self.by.queue_place(),
-                    ));
+                VictimChoice::Take { id, source } => {
+                    return Ok(ClaimedVictim::claim(evictor, &mut index, id, source, self.by.queue_place()));
                 }
                 VictimChoice::Again => continue,
                 VictimChoice::Wait => {}
@@ -214,7 +217,7 @@ impl<'a> VictimChooser<'a> {
             (Search::Nothing, EvictionRequester::Writer { tenant, replaces, .. }) => {
                 self.find_victim_in_reserves(index, PutNeedingSpace { tenant, replaces })
             }
-            _ => self.choice_from_search_result(index, search, false),
+            _ => self.choice_from_search_result(index, search, VictimSource::Unreserved),
         }
     }
 
@@ -235,7 +238,7 @@ impl<'a> VictimChooser<'a> {
         let short = level.limit.used(index).saturating_sub(level.size);
         let new = || OwnReserveEvictionBudget::new(self.evictor, put.tenant, level.limit, adds, short);
         if !self.swap.get_or_insert_with(new).has_budget_left() {
-            return self.choice_from_search_result(index, Search::Nothing, true);
+            return self.choice_from_search_result(index, Search::Nothing, VictimSource::Reserve);
         }
         // Evict from a tenant's guaranteed share only as much as that tenant's own puts need.
         let wanted = level
@@ -247,7 +250,7 @@ impl<'a> VictimChooser<'a> {
         }
         let except = keys_excluded_from_eviction(level, put.replaces, &self.stuck);
         let search = self.evictor.next_reserved_victim(index, level, put.tenant, except);
-        self.choice_from_search_result(index, search, true)
+        self.choice_from_search_result(index, search, VictimSource::Reserve)
     }
 
     /// What the other waiting puts of a tenant, or of the store, will add to the limit's use.
@@ -263,14 +266,9 @@ impl<'a> VictimChooser<'a> {
         self.is_patient && self.level.limit.amount_in(index.usage_being_evicted(tenant)) >= amount.max(1)
     }
 
-    fn choice_from_search_result(
-        &self,
-        index: &Index,
-        search: Search,
-        is_from_reserve: bool,
-    ) -> VictimChoice {
+    fn choice_from_search_result(&self, index: &Index, search: Search, source: VictimSource) -> VictimChoice {
         match search {
-            Search::Found(id) => VictimChoice::Take { id, is_from_reserve },
+            Search::Found(id) => VictimChoice::Take { id, source },
             Search::Again => VictimChoice::Again,
             Search::Nothing if self.is_blocked_by_other_puts(index) => {
                 VictimChoice::NoVictim(EvictionOutcome::RoomComes)
@@ -288,7 +286,7 @@ impl<'a> VictimChooser<'a> {
     }
 
     pub(super) fn note_evicted(&mut self, victim: &ClaimedVictim<'_>) {
-        if let Some(swap) = self.swap.as_mut().filter(|_| victim.is_from_reserve) {
+        if let Some(swap) = self.swap.as_mut().filter(|_| victim.source == VictimSource::Reserve) {
             swap.note_evicted(victim.bytes);
         }
         self.most =
@@ -360,7 +358,7 @@ impl Evictor {
         let is_free = index.linked(id).is_ok()
             && !index.is_being_evicted(id)
             && !index.is_protected_by_reserve(id.slot());
-        is_free.then(|| ClaimedVictim::claim(self, &mut index, id, false, place))
+        is_free.then(|| ClaimedVictim::claim(self, &mut index, id, VictimSource::Unreserved, place))
     }
 
     /// Whether a put must fail because too few keys can be evicted for `--max-keys`. `adds` is the usage that the put adds.
