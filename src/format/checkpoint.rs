@@ -127,15 +127,20 @@ pub(crate) fn encode_head(head: &Head, data: &[u8], tenants: &[TenantPart], entr
     bytes
 }
 
-pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>, is_unverified: bool) {
+pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>) {
+    encode_entry_with_flags(out, entry, 0);
+}
+
+/// Encodes the entry of a value whose checksum has yet to be verified.
+pub(crate) fn encode_unverified_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>) {
+    encode_entry_with_flags(out, entry, CHECKSUM_UNVERIFIED_FLAG);
+}
+
+fn encode_entry_with_flags(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>, flags: u8) {
     let recorded = entry.directory.is_some_and(|d| d.recorded);
     out.extend_from_slice(&entry.parent.to_le_bytes());
     out.push(entry.kind as u8);
-    out.push(
-        (u8::from(entry.pinned) * PINNED)
-            | (u8::from(recorded) * DIRECTORY_HAS_RECORD_FLAG)
-            | (u8::from(is_unverified) * CHECKSUM_UNVERIFIED_FLAG),
-    );
+    out.push((u8::from(entry.pinned) * PINNED) | (u8::from(recorded) * DIRECTORY_HAS_RECORD_FLAG) | flags);
     out.extend_from_slice(&(entry.name.len() as u16).to_le_bytes());
     out.extend_from_slice(&entry.blocks.to_le_bytes());
     out.extend_from_slice(&entry.cookie.to_le_bytes());
@@ -500,7 +505,7 @@ pub(crate) mod tests {
         entries: &[CheckpointEntry<'_>],
     ) -> Vec<u8> {
         let mut bytes = encode_head(head, data, tenants, entries.len() as u64);
-        entries.iter().for_each(|entry| encode_entry(&mut bytes, entry, false));
+        entries.iter().for_each(|entry| encode_entry(&mut bytes, entry));
         resealed(bytes)
     }
 

@@ -16,7 +16,7 @@ use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
 use crate::format::checkpoint::{
     CheckpointEntry, DirectoryPart, Moment, RunningChecksum, SHARD_COUNT_MEANING_REMOVED, TenantPart,
-    encode_entry, encode_head,
+    encode_entry, encode_head, encode_unverified_entry,
 };
 use crate::format::retentions::{self, Retention};
 use crate::format::{layout, order};
@@ -199,7 +199,6 @@ impl Recovery {
                 encode_entry(
                     &mut bytes,
                     &checkpoint_entry_of(node, plan.directory_number_in_checkpoint(node.parent)?),
-                    false,
                 );
             }
             write(&bytes)?;
@@ -361,7 +360,11 @@ impl CheckpointPlan {
                 encoded.retained.extend(until.map(|until| (encoded.keys as u32, until)));
                 let pinned = entry.pinned && until.is_none();
                 let entry = CheckpointEntry { heat: heat.byte(), handle, pinned, ..entry };
-                encode_entry(&mut encoded.checkpoint, &entry, node.content.unverified);
+                if node.content.unverified {
+                    encode_unverified_entry(&mut encoded.checkpoint, &entry);
+                } else {
+                    encode_entry(&mut encoded.checkpoint, &entry);
+                }
                 encoded.keys += 1;
                 if with_order {
                     nodes.write_key_into(slot, &mut key);
