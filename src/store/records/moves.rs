@@ -24,6 +24,14 @@ pub(in crate::store) struct KeyChange<'a> {
     pub(in crate::store) target: Option<NodeId>,
 }
 
+/// Why a record moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum MoveCause {
+    ValueRename,
+    /// The rename of a directory, which syncs all its records together later.
+    DirectoryRename,
+}
+
 /// The result of moving a record to its new key.
 pub(in crate::store) struct RecordMoveOutcome {
     /// The blocks that the record occupies now; `None` for a directory without a record.
@@ -36,14 +44,14 @@ pub(in crate::store) struct RecordMoveOutcome {
 
 impl Records {
     /// Writes the new key into a record's metadata, then renames its file. Does nothing for a directory without a record.
-    /// `in_dir_rename` means that the move is part of a directory rename, which syncs all its records together later.
     pub(in crate::store) fn move_record(
         &self,
         tenant_epoch: &TenantEpoch,
         change: KeyChange<'_>,
-        in_dir_rename: bool,
+        cause: MoveCause,
     ) -> Result<RecordMoveOutcome> {
         let KeyChange { id, old, new, target } = change;
+        let in_dir_rename = cause == MoveCause::DirectoryRename;
         let (file, before, mut record) = match self.open_record(tenant_epoch, old, OpenFor::Read)? {
             RecordLookup::Record(file, attr, record) => (file, attr, record),
             RecordLookup::Absent if old.kind == RecordKind::Directory => {

@@ -2,7 +2,7 @@
 
 use super::Records;
 use super::lookup::LockedKey;
-use super::moves::{KeyChange, RecordMoveOutcome};
+use super::moves::{KeyChange, MoveCause, RecordMoveOutcome};
 use crate::error::Result;
 use crate::key::{Key, RecordKind};
 use crate::os::OpenFor;
@@ -33,7 +33,8 @@ impl Records {
         }
         let id = self.node_at(tenant_epoch, &RecordPath { kind, ..place.clone() });
         let change = KeyChange { id, old: &old, new: &new, target: None };
-        let RecordMoveOutcome { blocks, delete_error, .. } = self.move_record(tenant_epoch, change, true)?;
+        let RecordMoveOutcome { blocks, delete_error, .. } =
+            self.move_record(tenant_epoch, change, MoveCause::DirectoryRename)?;
         if let Some(e) = delete_error {
             // The record was copied but the original cannot be deleted, so delete the copy instead. The copy counts
             // as usage until it is deleted.

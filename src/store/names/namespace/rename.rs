@@ -22,7 +22,7 @@ use crate::store::base::index::{Index, NodeId, ROOT};
 use crate::store::base::policy::Opener;
 use crate::store::base::threads::turn::Turn;
 use crate::store::record_file::{RecordLookup, RecordPath, key_not_found_error};
-use crate::store::records::moves::{KeyChange, RecordMoveOutcome};
+use crate::store::records::moves::{KeyChange, MoveCause, RecordMoveOutcome};
 use crate::store::values::tree::entry_name::EntryName;
 
 /// One attempt at a rename, with the nodes and record paths that its two names had when they were looked up.
@@ -303,7 +303,7 @@ impl NamespaceEditor {
         // Errors that occur after the file has moved come back in `delete_error` and `synced`, and are returned
         // only after the index is updated.
         let change = rename.key_change();
-        let move_record = || self.records.move_record(tenant_epoch, change, false);
+        let move_record = || self.records.move_record(tenant_epoch, change, MoveCause::ValueRename);
         let RecordMoveOutcome { blocks, delete_error, synced } =
             self.attributes.with_protection_of_target(tenant_epoch, change, move_record)?;
         let mut index = self.base.index.lock();
@@ -316,7 +316,7 @@ impl NamespaceEditor {
             // No value is lost: the target directory was empty, so moving the record there replaced nothing.
             drop(index);
             let undo = KeyChange { id, old: new, new: old, target: None };
-            let back = self.records.move_record(tenant_epoch, undo, false);
+            let back = self.records.move_record(tenant_epoch, undo, MoveCause::ValueRename);
             if back.is_err() {
                 self.base.run_state.invalidate_checkpoint();
             }

@@ -139,7 +139,8 @@ impl RecordMover {
             os::sync_file(staged)?;
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(false) };
-        let unchanged = self.records.is_attached(id) && locked.place.digest == place.digest && {
+        let has_record = self.records.has_record_in_store(Some(id));
+        let unchanged = !has_record && locked.place.digest == place.digest && {
             let again = attached.tree.find(&tenant_epoch.tenant, &place.key)?;
             again.is_some_and(|(_, again)| is_same_unchanged_file(&again, found))
         };
@@ -151,7 +152,7 @@ impl RecordMover {
         let os::Attr { blocks, ino, .. } = os::stat(staged)?;
         step!("migrate.rename");
         let source = RenameSourceFile { dir: self.base.disk.staging(), name, inode: ino, digest: None };
-        self.records.rename_into_shard(source, tenant_epoch, place, &shard, false)?;
+        self.records.rename_into_shard(source, tenant_epoch, place, &shard, has_record)?;
         {
             let mut index = self.base.index.lock();
             index.make_shadow(id)?;

@@ -70,7 +70,7 @@ impl ValueReader {
             self.count_refused_descriptor_request(id, FdPassingRefusalReason::Private);
         }
         let lent = opened?.ok_or_else(refused)?;
-        self.count_open(&locked, &value, opener, true);
+        self.count_use_and_hit(&locked, &value, opener);
         Ok(Some(lent))
     }
 

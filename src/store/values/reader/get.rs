@@ -32,7 +32,9 @@ impl ValueReader {
         opener: Option<Opener>,
         from: ReadFrom,
     ) -> Result<Option<OpenValue>> {
-        self.open_and_count_use(id, opener, true, from)
+        let Some((locked, value)) = self.open_verified_and_locked(id, from)? else { return Ok(None) };
+        self.count_use_and_hit(&locked, &value, opener);
+        Ok(Some(value))
     }
 
     /// Checks a value that is open already for one more reader, and drops its key if it is damaged.
@@ -46,18 +48,10 @@ impl ValueReader {
     /// Opens a value for a purpose other than a get, such as an overwrite. The open counts as a use in the eviction
     /// order, but not as a hit.
     pub(crate) fn open_without_hit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
-        self.open_and_count_use(id, opener, false, ReadFrom::PageCache)
-    }
-
-    fn open_and_count_use(
-        &self,
-        id: NodeId,
-        opener: Option<Opener>,
-        is_hit: bool,
-        from: ReadFrom,
-    ) -> Result<Option<OpenValue>> {
-        let Some((locked, value)) = self.open_verified_and_locked(id, from)? else { return Ok(None) };
-        self.count_open(&locked, &value, opener, is_hit);
+        let Some((locked, value)) = self.open_verified_and_locked(id, ReadFrom::PageCache)? else {
+            return Ok(None);
+        };
+        self.base.index.lock().opened(locked.id, opener);
         Ok(Some(value))
     }
 
@@ -127,19 +121,16 @@ impl ValueReader {
             && self.lifetimes.refresh_deadline_and_check_expired(id, &value.file, &value.attr)?)
     }
 
-    /// Counts an open as a use in the eviction order, and as a hit if `is_hit`.
-    pub(in crate::store) fn count_open(
+    /// Counts an open as a use in the eviction order, and as a hit.
+    pub(super) fn count_use_and_hit(
         &self,
         locked: &LockedKey<'_>,
         value: &OpenValue,
         opener: Option<Opener>,
-        is_hit: bool,
     ) {
         let mut index = self.base.index.lock();
         index.opened(locked.id, opener);
-        if is_hit {
-            self.hits.count_hit_locked(index, locked.id, locked.place.name, value.attr.size_bytes);
-        }
+        self.hits.count_hit_locked(index, locked.id, locked.place.name, value.attr.size_bytes);
     }
 
     /// Returns whether a value is so large that deleting it takes milliseconds, since its cached pages are

@@ -73,11 +73,10 @@ impl ValueWriter {
     /// Makes a staged value the value of its key, and returns the node that it replaced, if any. On an error
     /// nothing has changed for readers, and the value is still staged.
     pub(crate) fn publish(&self, staged: &mut Staged, writer: Writer) -> Result<Option<NodeId>> {
-        let still_open = writer == Writer::StillOpen;
         let mut replaced = None;
         while staged.progress == PublishProgress::Staged {
             // Retry if the value's directory was renamed meanwhile, or the pin that it inherits has changed.
-            let published = self.try_publish_once(staged, still_open);
+            let published = self.try_publish_once(staged, writer);
             replaced =
                 published.inspect_err(|e| staged.state.count_if_refused(e)).map_err(|e| match e.kind() {
                     // NotFound may mean that a removal deleted the value's directory. In that case report the removal
@@ -130,7 +129,7 @@ impl ValueWriter {
         let _transaction = self.records.protect_from_eviction(target.old);
         self.finish_directory_rename_in_way(&tenant_epoch, &target.place)?;
         let _claim = staged.state.claim_for_publication().ok_or_else(|| staged.lost())?;
-        let mut put = self.write_metadata(staged, target, sum, false)?;
+        let mut put = self.write_metadata(staged, target, sum, Writer::Closed)?;
         if let Some(reservation) = self.reserve_space(staged, put.needs, put.payload_bytes, put.old)? {
             staged.room = Some(reservation.into_staged_value_reservation());
         }
@@ -162,10 +161,10 @@ impl ValueWriter {
     }
 
     /// One attempt at a publication. The value stays staged if its key or its inherited pin changed before the key was locked.
-    fn try_publish_once(&self, staged: &mut Staged, still_open: bool) -> Result<Option<NodeId>> {
+    fn try_publish_once(&self, staged: &mut Staged, writer: Writer) -> Result<Option<NodeId>> {
         let tenant_epoch = Arc::clone(&staged.tenant_epoch);
         staged.admitted()?;
-        let sum = if still_open { None } else { self.checksum_of_staged(staged)? };
+        let sum = if writer == Writer::StillOpen { None } else { self.checksum_of_staged(staged)? };
         let _lease = tenant_epoch.fence.commit(tenant_epoch.epoch)?;
         let _directory = self.records.protect_parent_from_rmdir(staged.node)?;
         let target = self.resolve_publication_target(staged)?;
@@ -174,7 +173,7 @@ impl ValueWriter {
         let claim = staged.state.claim_for_publication().ok_or_else(|| staged.lost())?;
 
         // These steps may evict, so no key is locked yet.
-        let mut put = self.write_metadata(staged, target, sum, still_open)?;
+        let mut put = self.write_metadata(staged, target, sum, writer)?;
         let reservation = self.reserve_space(staged, put.needs, put.payload_bytes, put.old)?;
         self.sync_if_needed(staged, &mut put)?;
 
@@ -224,12 +223,12 @@ impl ValueWriter {
         staged: &mut Staged,
         target: PublicationTarget,
         sum: Option<ChecksumComputedWithoutLock>,
-        still_open: bool,
+        writer: Writer,
     ) -> Result<PublicationState> {
         let closed_bytes = staged.closed_bytes;
         let file = Arc::clone(&staged.file);
         let mut write = |payload_bytes| {
-            self.write_record_xattr(staged, &target, (payload_bytes, sum), still_open)?;
+            self.write_record_xattr(staged, &target, (payload_bytes, sum), writer)?;
             os::stat_and_birth_time(&*staged.file).map(|found| (payload_bytes, found))
         };
         // Using the length known from the close saves a stat. If the value has changed since, the record is written again.
@@ -252,7 +251,7 @@ impl ValueWriter {
             must_last,
             shard,
             payload_bytes,
-            still_open,
+            still_open: writer == Writer::StillOpen,
             attr,
             born,
             needs,
@@ -267,13 +266,13 @@ impl ValueWriter {
         staged: &mut Staged,
         PublicationTarget { place, old, must_last }: &PublicationTarget,
         (payload_bytes, sum): (u64, Option<ChecksumComputedWithoutLock>),
-        still_open: bool,
+        writer: Writer,
     ) -> Result<()> {
         if payload_bytes == 0 && staged.has_missed_anything() {
             return Err(staged.lost());
         }
         let record = Record {
-            editing: still_open,
+            editing: writer == Writer::StillOpen,
             pinned: staged.pinned,
             synced: staged.written_out || *must_last && self.base.root.notes_syncs,
             payload_bytes,
