@@ -23,7 +23,7 @@ impl Records {
             Err(_) if is_gone(&self.base.index.lock()) => return Ok(()),
             lease => lease?,
         };
-        let Some(locked) = self.lock_key(id)?.filter(|_| !self.is_attached(id)) else {
+        let Some(locked) = self.lock_key(id)?.filter(|_| self.has_record_in_store(Some(id))) else {
             return Ok(());
         };
         let RecordLookup::Record(file, attr, record) =
@@ -35,7 +35,7 @@ impl Records {
             return Ok(());
         }
         let outcome = if record.pinned || self.base.index.lock().is_never_evicted(id) {
-            self.delete_shadow(&tenant_epoch, &locked.place.key)?;
+            self.retire_old_value(&tenant_epoch, &locked.place.key)?;
             self.delete_rename_leftover_record(&tenant_epoch, &locked.place)?;
             self.quarantine_key(&tenant_epoch, &locked.place, WRITE_ERROR_QUARANTINE_REASON)?;
             Ok(())

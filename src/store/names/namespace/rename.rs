@@ -22,7 +22,7 @@ use crate::store::base::index::{Index, NodeId, ROOT};
 use crate::store::base::policy::Opener;
 use crate::store::base::threads::turn::Turn;
 use crate::store::record_file::{RecordLookup, RecordPath, key_not_found_error};
-use crate::store::records::moves::{KeyChange, RecordMoveOutcome};
+use crate::store::records::moves::{KeyChange, MoveCause, RecordMoveOutcome};
 use crate::store::values::tree::entry_name::EntryName;
 
 /// One attempt at a rename, with the nodes and record paths that its two names had when they were looked up.
@@ -95,7 +95,9 @@ impl NamespaceEditor {
                 continue;
             }
             let ResolvedRename { tenant_epoch, old, new, .. } = &rename;
-            self.copy_mooncake_values_for_rename(&rename)?;
+            for moved in rename.exchange_partner().into_iter().chain([rename.id]) {
+                self.mover.ensure_records_in_subtree(moved)?;
+            }
             let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
             self.prepare_rename(&rename)?;
 
@@ -214,18 +216,6 @@ impl NamespaceEditor {
         }
     }
 
-    /// Copies the values that a rename affects from the attached Mooncake directory into the store, since the key inside a
-    /// Mooncake file cannot be changed.
-    fn copy_mooncake_values_for_rename(&self, rename: &ResolvedRename<'_>) -> Result<()> {
-        let migrate_subtree = |top| {
-            self.mover
-                .mooncake_values_in_subtree(top)?
-                .into_iter()
-                .try_for_each(|id| self.mover.ensure_record(id))
-        };
-        rename.exchange_partner().into_iter().chain([rename.id]).try_for_each(migrate_subtree)
-    }
-
     /// Makes sure that each directory to be renamed has a record, which will replace the target's record. Also
     /// completes a pending directory rename that blocks this rename.
     fn prepare_rename(&self, rename: &ResolvedRename<'_>) -> Result<()> {
@@ -309,11 +299,11 @@ impl NamespaceEditor {
             tenant_epoch.number,
             (u64::from(grows) * GRANT_BLOCK_BYTES).saturating_sub(freed),
         )?;
-        self.records.delete_shadow(tenant_epoch, &old.key)?;
+        self.records.retire_old_value(tenant_epoch, &old.key)?;
         // Errors that occur after the file has moved come back in `delete_error` and `synced`, and are returned
         // only after the index is updated.
         let change = rename.key_change();
-        let move_record = || self.records.move_record(tenant_epoch, change, false);
+        let move_record = || self.records.move_record(tenant_epoch, change, MoveCause::ValueRename);
         let RecordMoveOutcome { blocks, delete_error, synced } =
             self.attributes.with_protection_of_target(tenant_epoch, change, move_record)?;
         let mut index = self.base.index.lock();
@@ -326,7 +316,7 @@ impl NamespaceEditor {
             // No value is lost: the target directory was empty, so moving the record there replaced nothing.
             drop(index);
             let undo = KeyChange { id, old: new, new: old, target: None };
-            let back = self.records.move_record(tenant_epoch, undo, false);
+            let back = self.records.move_record(tenant_epoch, undo, MoveCause::ValueRename);
             if back.is_err() {
                 self.base.run_state.invalidate_checkpoint();
             }
@@ -347,7 +337,7 @@ impl NamespaceEditor {
         self.records.invalidate_replaced_in_other_dir(replaced, to.dir);
         self.base.counters.renames.fetch_add(1, Ordering::Relaxed);
         synced?;
-        self.records.delete_shadow_or_retry_later(tenant_epoch, &new.key);
+        self.records.retire_old_value_or_retry_later(tenant_epoch, &new.key);
         Ok(replaced)
     }
 

@@ -16,10 +16,10 @@ use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
 use crate::format::checkpoint::{
     CheckpointEntry, DirectoryPart, Moment, RunningChecksum, SHARD_COUNT_MEANING_REMOVED, TenantPart,
-    encode_entry, encode_head,
+    encode_entry, encode_head, encode_unverified_entry,
 };
-use crate::format::layout;
 use crate::format::retentions::{self, Retention};
+use crate::format::{layout, order};
 use crate::key::{Digest, RecordKind, Tenant};
 use crate::long_step::{LongStep, LongStepKind};
 use crate::os::{self, Timespec};
@@ -199,7 +199,6 @@ impl Recovery {
                 encode_entry(
                     &mut bytes,
                     &checkpoint_entry_of(node, plan.directory_number_in_checkpoint(node.parent)?),
-                    false,
                 );
             }
             write(&bytes)?;
@@ -361,13 +360,16 @@ impl CheckpointPlan {
                 encoded.retained.extend(until.map(|until| (encoded.keys as u32, until)));
                 let pinned = entry.pinned && until.is_none();
                 let entry = CheckpointEntry { heat: heat.byte(), handle, pinned, ..entry };
-                encode_entry(&mut encoded.checkpoint, &entry, node.content.unverified);
+                if node.content.unverified {
+                    encode_unverified_entry(&mut encoded.checkpoint, &entry);
+                } else {
+                    encode_entry(&mut encoded.checkpoint, &entry);
+                }
                 encoded.keys += 1;
                 if with_order {
                     nodes.write_key_into(slot, &mut key);
-                    encoded
-                        .order
-                        .extend(order_file::encode_order_entry(Digest::of(tenant, &key, node.kind), heat));
+                    let digest = Digest::of(tenant, &key, node.kind);
+                    encoded.order.extend(order::encode_entry(digest, heat.byte()));
                 }
             }
         }
