@@ -61,7 +61,7 @@ impl Filler {
 
     /// Counts a hit of a key in `top`.
     pub fn touch(&self, name: &str) {
-        if let Some(id) = self.store.records.child(self.top, name.as_bytes()) {
+        if let Some(id) = self.store.child(self.top, name.as_bytes()) {
             self.store.hits.record_use_and_count_hit(id, None);
         }
     }

@@ -32,14 +32,14 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::{Applied, Lasting, Ledger, Membership, Pending, Request, StorageProgress, Trouble};
 use crate::scope::{Generation, Mode, Scope};
+use crate::store::base::Base;
 use crate::store::base::report::errors::BackgroundErrorLog;
 use crate::store::base::report::events::StoreEventChannels;
-use crate::store::records::Records;
 use crate::store::removal::Remover;
 use crate::store::removal::deleted_tenants::MinimumEpochAuthority;
 use crate::store::removal::remove::ScopeState;
 use crate::store::service::stand_in::StandInTransfer;
-use crate::store::{EventsFileEntry, Store, StoreRoot};
+use crate::store::{EventsFileEntry, Store};
 use crate::sync::spawn;
 
 /// The text of the status's `last_error` while the ledger cannot be read.
@@ -52,10 +52,9 @@ pub(super) struct RemovalAgent {
     membership: Option<Membership>,
     stand_in: Arc<StandInTransfer>,
     remover: Arc<Remover>,
-    records: Arc<Records>,
     events: Arc<StoreEventChannels>,
     errors: Arc<BackgroundErrorLog>,
-    root: Arc<StoreRoot>,
+    base: Arc<Base>,
     work: Mutex<RemovalAgentState>,
     changed: Condvar,
     /// The error of the last read of the ledger, if it failed, and since when such reads fail.
@@ -235,10 +234,10 @@ impl RemovalAgent {
         let agent = Arc::new(RemovalAgent {
             stand_in: Arc::clone(&store.stand_in),
             remover: Arc::clone(&store.remover),
-            records: Arc::clone(&store.records),
+
             events: Arc::clone(&store.events),
             errors: Arc::clone(&store.errors),
-            root: Arc::clone(&store.root),
+            base: Arc::clone(&store.base),
             ledger,
             membership,
             work: Mutex::new(work),
@@ -430,15 +429,15 @@ impl RemovalAgent {
     fn ledger_progress(&self) -> Result<StorageProgress> {
         let mut standing = match &self.membership {
             Some(membership) => membership.poll_storage_progress()?,
-            None => self.ledger.standing(self.root.storage().identity())?,
+            None => self.ledger.standing(self.base.root.storage().identity())?,
         };
-        self.root.storage().add_missed_removals(&mut standing);
+        self.base.root.storage().add_missed_removals(&mut standing);
         Ok(standing)
     }
 
     /// Returns this store's progress in the ledger. Fails if the ledger has lost a request that this store has seen.
     pub(super) fn progress_unless_ledger_rolled_back(&self) -> Result<StorageProgress> {
-        let storage = self.root.storage();
+        let storage = self.base.root.storage();
         let standing = self.ledger_progress()?;
         storage.require_no_loss(&*self.ledger, &standing)?;
         Ok(standing)
@@ -503,9 +502,12 @@ impl RemovalAgent {
     /// Reads the ledger, and closes the pending removals' scopes. Then starts the removals and clean-ups that are due.
     fn poll_ledger(self: &Arc<Self>, now: Instant) -> Result<()> {
         let mut standing = self.progress_unless_ledger_rolled_back()?;
-        if self.root.storage().adopt_requests_and_lowest_epochs(&*self.ledger, &mut standing, || {
-            Ok(self.records.tenant_names())
-        })? {
+        if self
+            .base
+            .root
+            .storage()
+            .adopt_requests_and_lowest_epochs(&*self.ledger, &mut standing, || Ok(self.base.tenant_names()))?
+        {
             self.work.lock().to_drop.get_or_insert(DeletedTenantCleanupExtent::OfThisStore);
         }
         let pending = standing.pending;
@@ -559,7 +561,7 @@ impl RemovalAgent {
             log::warn!("cannot drop the ledger's rows of deleted tenants yet: {e}");
         }
         let mut work = self.work.lock();
-        work.prune_reopened_tenants_up_to(self.root.storage().epoch_baseline().generation);
+        work.prune_reopened_tenants_up_to(self.base.root.storage().epoch_baseline().generation);
         work.is_dropping = false;
         work.woken = true;
         self.changed.notify_all();
@@ -574,11 +576,11 @@ impl RemovalAgent {
             self.publish_tenants_to_fleet(false);
             fleet.drop_deleted_tenants(&goes_on)?;
         }
-        if self.root.storage().epoch_baseline().generation == Generation(0) {
+        if self.base.root.storage().epoch_baseline().generation == Generation(0) {
             return Ok(());
         }
         // Drop etcd's acknowledgements before the disk's rows, or a start would mistake the store for an old snapshot.
-        fleet.drop_acks_of_dropped_tenants(self.root.storage().identity(), &goes_on)?;
+        fleet.drop_acks_of_dropped_tenants(self.base.root.storage().identity(), &goes_on)?;
         self.remover.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::Another)
     }
 
@@ -608,7 +610,10 @@ impl RemovalAgent {
         for (scope, state) in self.remover.closed_scopes() {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
             let is_running = !self.work.lock().running.is_empty();
-            if !is_pending && !is_running && self.root.storage().applied().covers(&scope, state.generation) {
+            if !is_pending
+                && !is_running
+                && self.base.root.storage().applied().covers(&scope, state.generation)
+            {
                 let done = self.allow_writes_again_after_removal(&scope, state.generation);
                 self.finish_attempt(&scope, state.generation, done);
             }
@@ -626,7 +631,7 @@ impl RemovalAgent {
     /// store has already marked the removal as applied, as after a crash.
     fn carry_out_removal(&self, removal: &Pending) -> Result<()> {
         let Pending { scope, generation, .. } = removal;
-        let storage = self.root.storage();
+        let storage = self.base.root.storage();
         if !storage.applied().covers(scope, *generation) {
             self.require_scope_deletable_in_fleet(removal)?;
             self.remover.remove(removal)?;
@@ -667,8 +672,9 @@ impl RemovalAgent {
     /// Tells the fleet this store's tenants, so that any host accepts their removal. `is_final` says that the daemon stops.
     pub(super) fn publish_tenants_to_fleet(&self, is_final: bool) {
         let Some(membership) = &self.membership else { return };
-        let tenants = self.records.tenant_names();
-        if let Err(e) = membership.ledger().record_tenants(self.root.storage().identity(), tenants, is_final)
+        let tenants = self.base.tenant_names();
+        if let Err(e) =
+            membership.ledger().record_tenants(self.base.root.storage().identity(), tenants, is_final)
         {
             log::debug!("cannot tell the fleet of this store's tenants yet: {e}");
         }

@@ -40,9 +40,8 @@ pub fn execute(
         }
         Command::Epoch { tenant } => {
             asker.tenant(Some(tenant))?;
-            let epoch = store
-                .storage()
-                .epoch_shown_to_programs(tenant, store.records.tenant_epoch(tenant)?.fence.epoch());
+            let epoch =
+                store.storage().epoch_shown_to_programs(tenant, store.tenant_epoch(tenant)?.fence.epoch());
             Ok(into_json_map(json!({ "tenant": tenant.as_str(), "epoch": epoch.0 })))
         }
         Command::Quota { tenant, bytes, reserve, ttl, evict } => {
@@ -206,7 +205,7 @@ fn execute_prefetch(
         PrefetchAction::Start { path, bounds } => {
             let top =
                 asker.audience.own_tenant().map_or(Ok(ROOT), |tenant| store.tree.tenant_node(tenant))?;
-            let at = path.iter().try_fold(top, |dir, name| store.records.child(dir, name));
+            let at = path.iter().try_fold(top, |dir, name| store.child(dir, name));
             let at = at.ok_or_else(|| Error::new(Kind::NotFound, "there is no such key or directory"))?;
             prefetcher.start(store, at, *bounds)?;
         }

@@ -95,7 +95,6 @@ impl Prefetcher {
             buffer: vec![0; MAX_BYTES_PER_READ as usize],
         };
         *self.tenant.lock() = store
-            .records
             .tenant_epoch_of(at)
             .ok()
             .filter(|_| at != ROOT)

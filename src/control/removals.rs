@@ -273,7 +273,7 @@ impl Removals {
     /// Refuses a removal of a tenant that exists on no host of the fleet, or of a scope that this host cannot clear.
     fn check_new_request(&self, scope: &Scope, mode: Mode) -> Result<()> {
         if let Some(tenant) = scope.tenant()
-            && let Err(unknown) = self.store.records.tenant_epoch(tenant)
+            && let Err(unknown) = self.store.tenant_epoch(tenant)
         {
             return match &self.fleet {
                 Some(fleet)
@@ -501,9 +501,7 @@ impl Removals {
 fn close_scopes_of_pending_removals(store: &Store, ledger: &dyn Ledger) -> Result<()> {
     let mut standing = ledger.standing(store.storage().identity())?;
     store.storage().require_no_loss(ledger, &standing)?;
-    store
-        .storage()
-        .adopt_requests_and_lowest_epochs(ledger, &mut standing, || Ok(store.records.tenant_names()))?;
+    store.storage().adopt_requests_and_lowest_epochs(ledger, &mut standing, || Ok(store.tenant_names()))?;
     for removal in &standing.pending {
         store.remover.accept_removal(removal);
     }

@@ -60,10 +60,10 @@ pub(crate) struct Store {
     pub(crate) allocator: Arc<SpaceAllocator>,
     pub(crate) evictor: Arc<Evictor>,
     pub(crate) lifetimes: Arc<KeyLifetimes>,
-    pub(crate) meter: Arc<SpaceMeter>,
+    pub(super) meter: Arc<SpaceMeter>,
     pub(crate) quotas: Arc<Quotas>,
-    pub(crate) records: Arc<Records>,
-    base: Arc<Base>,
+    pub(super) records: Arc<Records>,
+    pub(crate) base: Arc<Base>,
 }
 
 tables!(Store { tenants, survivors, hits, remover, evictor, lifetimes, quotas, records, base } except { keeper, reporter, recovery, stand_in, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, allocator, meter });
@@ -121,7 +121,7 @@ impl Store {
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
         let lifetimes = Arc::new(KeyLifetimes::new(&base, &records, &quotas, &meter)?);
         let evictor = Arc::new(Evictor::new(&base, &records, &quotas, &meter, &lifetimes));
-        let allocator = Arc::new(SpaceAllocator::new(&base, &records, &quotas, &meter, &evictor));
+        let allocator = Arc::new(SpaceAllocator::new(&base, &quotas, &meter, &evictor));
         let remover = Arc::new(Remover::new(&base, &records, &quotas, &meter, pending));
         let tree = Arc::new(KeyTree::new(&base, &records, &lifetimes));
         let hits = Arc::new(HitCounter::new(&base, &quotas));
@@ -188,7 +188,6 @@ impl Store {
             Arc::new(Recovery::new(&base, &records, &lifetimes, &remover, &mover, &survivors, &tenants));
         let reporter = Arc::new(StatusReporter::new(
             &base,
-            &records,
             &quotas,
             &meter,
             &remover,

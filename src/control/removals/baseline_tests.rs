@@ -36,7 +36,7 @@ fn put(store: &Arc<Store>, dir: NodeId) {
 }
 
 fn has_value(store: &Store) -> bool {
-    store.records.child(ROOT, NAME.as_bytes()).and_then(|dir| store.records.child(dir, b"key")).is_some()
+    store.child(ROOT, NAME.as_bytes()).and_then(|dir| store.child(dir, b"key")).is_some()
 }
 
 fn close(host: Arc<Removals>) {
@@ -202,7 +202,7 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
         .stand_in
         .create_tenants_from_outline(&host.store.stand_in.build_outline(&Outline::default(), true), true)
         .unwrap();
-    let top = stand_in.records.child(ROOT, NAME.as_bytes()).unwrap();
+    let top = stand_in.child(ROOT, NAME.as_bytes()).unwrap();
     let key = stand_in.stand_in.key_below(top, b"key").unwrap();
     stand_in.stand_in.supersede_stored_value(top, &key).unwrap();
     put(stand_in, top);
@@ -223,7 +223,7 @@ fn a_stand_in_clears_a_tenant_only_for_a_baseline_above_what_it_has_heard() {
             .unwrap();
         assert_eq!(has_value(&host.store), stays);
         assert_eq!(
-            host.store.tree.epoch_shown_to_programs(&host.store.records.tenant_epoch(&tenant()).unwrap()).0,
+            host.store.tree.epoch_shown_to_programs(&host.store.tenant_epoch(&tenant()).unwrap()).0,
             generation
         );
     }

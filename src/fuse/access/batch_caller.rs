@@ -37,6 +37,6 @@ impl AccessControl {
             self.check_directory_and_ancestors(caller.who, dir, SEARCH)?;
             caller.entered.set(Some(dir));
         }
-        self.store.records.child(dir, &name).ok_or_else(Error::no_key)
+        self.store.child(dir, &name).ok_or_else(Error::no_key)
     }
 }

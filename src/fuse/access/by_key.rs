@@ -116,7 +116,7 @@ impl AccessControl {
         let tenant = self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?;
         let key = Key::new(percent::decode_file_name(name).ok_or_else(no_such_key_error)?)?;
         let (dir, name) = self.store.tree.parent_and_name_of_key(&tenant, &key)?;
-        if key.as_bytes().is_empty() && self.store.records.child(dir, &name).is_none() {
+        if key.as_bytes().is_empty() && self.store.child(dir, &name).is_none() {
             // Only an import can create the empty key. Without that key, the name `%` is a mistake.
             return Err(no_such_key_error());
         }
@@ -128,11 +128,11 @@ impl AccessControl {
     pub(super) fn check_directory_and_ancestors(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
         let mut at = self.store.tree.access_controlling_directory(dir);
         let mut wants = wants;
-        if self.store.records.is_tenant_dir(at) {
+        if self.store.node(at).is_tenant_dir {
             return Ok(());
         }
         let credentials = who.credentials();
-        while !self.store.records.is_tenant_dir(at) {
+        while !self.store.node(at).is_tenant_dir {
             require_permissions(
                 &credentials,
                 wants,
@@ -154,10 +154,7 @@ impl AccessControl {
             it.by_key && self.store.tree.access_controlling_directory(it.at.dir) == it.at.dir
         };
         let is_dir = |it: &ResolvedEntryName| {
-            self.store
-                .records
-                .child(it.at.dir, &it.at.name)
-                .is_some_and(|id| self.store.records.is_directory(id))
+            self.store.child(it.at.dir, &it.at.name).is_some_and(|id| self.store.node(id).is_directory)
         };
         if has_path(from) || has_path(to) {
             return Err(Error::new(

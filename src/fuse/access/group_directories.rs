@@ -64,7 +64,7 @@ impl AccessControl {
     /// Before a chmod or chown unshares a directory, changes its tenant's `group_directories` xattr from `all` to `new`.
     pub(crate) fn downgrade_group_setting_for_setattr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let closes = set.mode.is_some_and(|mode| mode & GROUP_SHARED_MODE_BITS != GROUP_SHARED_MODE_BITS);
-        if (!closes && set.gid.is_none()) || id == ROOT || !self.store.records.is_directory(id) {
+        if (!closes && set.gid.is_none()) || id == ROOT || !self.store.node(id).is_directory {
             return Ok(());
         }
         let Some(dir) = self.store.tree.attr(id)? else { return Ok(()) };

@@ -53,6 +53,6 @@ impl AccessControl {
             }
             _ => self.shared.inodes.node(ino).ok()?,
         };
-        self.store.records.tenant_epoch_of(node).ok().map(|tenant_epoch| tenant_epoch.number)
+        self.store.tenant_epoch_of(node).ok().map(|tenant_epoch| tenant_epoch.number)
     }
 }

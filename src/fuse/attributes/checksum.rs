@@ -20,7 +20,7 @@ impl AttributeEditor {
     /// The checksum of the bytes that the inode's descriptors read, even if the key has another value by now.
     pub(super) fn checksum_text(&self, who: Caller, id: NodeId) -> Result<Option<String>> {
         let file = match self.shared.opens.open_inode_of(id) {
-            _ if self.store.tree.is_unpublished_value(id) => None,
+            _ if self.store.node(id).is_unpublished => None,
             Some(open) => open.span.is_none().then(|| open.file.file_without_waiting().clone()),
             None => self.view.file_with_xattrs(who, id)?,
         };

@@ -105,13 +105,13 @@ impl AttributeEditor {
         let reads = || {
             self.store.reader.keeps_checksums()
                 || self.store.reader.needs_verification_before_use(id)
-                || self.store.allocator.must_reserve_before_growth(id)
-                || self.store.reader.is_slow_to_delete(id)
+                || self.store.node(id).never_evicts
+                || self.store.node(id).is_slow_to_delete
         };
         let cuts = size.is_some()
             && (reads() || (fh.is_none() && self.view.staged_write_seen_by_caller(who, id).is_some()));
         let is_slow =
-            cuts || self.store.records.is_attached(id) || self.store.reader.is_change_likely_to_block(id);
+            cuts || self.store.node(id).is_attached || self.store.reader.is_change_likely_to_block(id);
         // Wait for pending last closes in the directory, since the last close of an overwrite would change its times again.
         let after = if set.mtime == SetTime::Keep {
             Vec::new()
@@ -136,8 +136,7 @@ impl AttributeEditor {
             let writing = self.shared.opens.open_inode_of(id)?.writing.clone()?;
             let has_replaced = writing.integrity.is_published() && !writing.is_for_new_key();
             let sets_permissions = set.mode.or(set.uid).or(set.gid).is_some();
-            (sets_permissions && has_replaced && self.store.tree.is_visible_or_staged_in_directory(id))
-                .then_some(id)
+            (sets_permissions && has_replaced && self.store.node(id).is_named).then_some(id)
         })
     }
 
@@ -256,11 +255,7 @@ impl AttributeEditor {
         let key = self.view.current_node_after_overwrites(who, id);
         match self.view.target_file_for_caller(who, key).into_staged_or_unlinked_file() {
             Some(file) => change(&file),
-            None if self.is_root_or_tenant_dir(key)
-                || self.store.records.is_directory_without_record(key) =>
-            {
-                Ok(())
-            }
+            None if self.is_root_or_tenant_dir(key) || self.store.node(key).is_implied_directory => Ok(()),
             None => match self.store.attributes.change_record_and_update_usage(key, change) {
                 Err(_) if self.view.current_node_after_overwrites(who, id) != key => {
                     Err(Error::retryable_after_lost_race())

@@ -97,7 +97,7 @@ impl AttributeEditor {
         let Some(at) = own.map(|own| own.target_name()) else { return Ok(()) };
         // A value that replaces the key meanwhile may have inherited the old permissions.
         let mut changed = None;
-        while let Some(key) = self.store.records.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
+        while let Some(key) = self.store.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
             self.set_permissions(key, &set, acl.as_deref())?;
             self.store.attributes.wait_for_publication(key);
             changed = Some(key);

@@ -161,7 +161,7 @@ impl AttributeEditor {
 
     /// Whether a node is the root or a tenant's directory, which have no record.
     pub(super) fn is_root_or_tenant_dir(&self, id: NodeId) -> bool {
-        id == ROOT || self.store.records.is_tenant_dir(id)
+        id == ROOT || self.store.node(id).is_tenant_dir
     }
 
     fn xattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<Vec<u8>> {
@@ -173,17 +173,17 @@ impl AttributeEditor {
             ACL_ACCESS if self.store.disk.has_acls() => return kept(STORED_ACCESS_ACL_XATTR),
             ACL_DEFAULT if self.store.disk.has_acls() => return kept(STORED_DEFAULT_ACL_XATTR),
             _ if name.starts_with("user.") && !is_reserved_name(name) => return kept(name),
-            KEEP_DIRECTORIES_XATTR if self.store.records.is_tenant_dir(id) => {
+            KEEP_DIRECTORIES_XATTR if self.store.node(id).is_tenant_dir => {
                 u8::from(self.store.attributes.removals_keep_directories(id)?).to_string()
             }
-            GROUP_DIRECTORIES_XATTR if self.store.records.is_tenant_dir(id) => {
+            GROUP_DIRECTORIES_XATTR if self.store.node(id).is_tenant_dir => {
                 return self.access.group_directories_xattr(id);
             }
-            WRITES_XATTR if self.store.records.is_tenant_dir(id) => {
-                if self.store.tree.is_plain(id) { Writes::Plain } else { Writes::Atomic }.as_str().to_owned()
+            WRITES_XATTR if self.store.node(id).is_tenant_dir => {
+                if self.store.node(id).is_plain { Writes::Plain } else { Writes::Atomic }.as_str().to_owned()
             }
             _ if self.is_root_or_tenant_dir(id) => return Err(no_such_attribute_error()),
-            TTL_XATTR if !self.store.records.is_directory(id) => {
+            TTL_XATTR if !self.store.node(id).is_directory => {
                 ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute_error)?.to_string()
             }
             CHECKSUM_XATTR => self.checksum_text(who, id)?.ok_or_else(no_such_attribute_error)?,
@@ -191,7 +191,7 @@ impl AttributeEditor {
                 .store
                 .tree
                 .tenant_key_and_record_location(id)
-                .map(|_| u8::from(self.store.records.is_pinned(id)))?
+                .map(|_| u8::from(self.store.node(id).is_pinned))?
                 .to_string(),
             RETAIN_XATTR => {
                 self.retention_seconds_left(who, id)?.ok_or_else(no_such_attribute_error)?.to_string()
@@ -202,7 +202,7 @@ impl AttributeEditor {
                 .store
                 .tree
                 .tenant_key_and_record_location(id)
-                .map(|it| self.store.root.storage().epoch_shown_to_programs(&it.tenant, it.epoch))?
+                .map(|it| self.store.storage().epoch_shown_to_programs(&it.tenant, it.epoch))?
                 .to_string(),
             "user.fencefs.path" => self
                 .store
@@ -247,10 +247,10 @@ impl AttributeEditor {
             KEEP_DIRECTORIES_XATTR => {
                 self.store.attributes.set_removals_keep_directories(id, parse_boolean_xattr(name, value)?)
             }
-            GROUP_DIRECTORIES_XATTR if self.store.records.is_tenant_dir(id) => {
+            GROUP_DIRECTORIES_XATTR if self.store.node(id).is_tenant_dir => {
                 self.access.set_group_directories_xattr(id, value)
             }
-            WRITES_XATTR if self.store.records.is_tenant_dir(id) => {
+            WRITES_XATTR if self.store.node(id).is_tenant_dir => {
                 self.store.attributes.set_writes(id, String::from_utf8_lossy(value).parse()?)
             }
             "user.fencefs.epoch" => self.set_epoch_required_at_close(id, subject, value),
@@ -303,21 +303,6 @@ impl AttributeEditor {
         }
     }
 
-    /// Runs `change` on a key's record, and makes removals in its tenant wait meanwhile. `None` if the node has no record.
-    fn change_record_blocking_removals<T>(
-        &self,
-        id: NodeId,
-        change: impl FnOnce() -> Result<T>,
-    ) -> Result<Option<T>> {
-        if self.is_root_or_tenant_dir(id) {
-            return Ok(None);
-        }
-        self.store.mover.ensure_record(id)?;
-        let tenant_epoch = self.store.records.tenant_epoch_of(id)?;
-        let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        change().map(Some)
-    }
-
     fn write_stored_xattr(
         &self,
         id: NodeId,
@@ -332,7 +317,7 @@ impl AttributeEditor {
             self.store.attributes.write_xattr_without_accounting(file, (name, value), mode)
         };
         subject.change_xattr(name, write).unwrap_or_else(|| {
-            let written = self.change_record_blocking_removals(id, || {
+            let written = self.store.attributes.change_record_blocking_removals(id, || {
                 self.store.attributes.lock_record_and_set_xattr(id, (name, value), mode)
             })?;
             let why = "the root and tenant directories cannot have user attributes";
@@ -346,7 +331,7 @@ impl AttributeEditor {
             || self.store.attributes.change_record_and_update_usage(id, |file| os::xattr_remove(file, name));
         match subject.change_xattr(name, |file| os::xattr_remove(file, name)) {
             Some(removed) => removed,
-            None => Ok(self.change_record_blocking_removals(id, of_record)? == Some(true)),
+            None => Ok(self.store.attributes.change_record_blocking_removals(id, of_record)? == Some(true)),
         }
     }
 
@@ -359,11 +344,7 @@ impl AttributeEditor {
         acl: &Acl,
     ) -> Result<()> {
         if !self.is_root_or_tenant_dir(id) {
-            self.store.disk.mark_store_as_having_acls();
-            if self.store.records.is_directory(id) && !acl.is_trivial() {
-                // An ACL can exclude anybody but the owner.
-                self.store.records.note_denied_bits(id, 0o077)?;
-            }
+            self.store.attributes.note_acl(id, acl)?;
         }
         match name {
             ACL_DEFAULT => {

@@ -19,7 +19,7 @@ use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::{Scheduled, SchedulingPlan};
 use crate::fuse::shared::Shared;
 use crate::fuse::writes::state::{FlushFacts, SizeAndMtimeSample, WriteAction, WriteEvent, WriteState};
-use crate::key::is_temporary_name;
+
 use crate::os::{self, Attr};
 use crate::store::NodeId;
 use crate::store::Store;
@@ -184,7 +184,7 @@ impl FileCloser {
             &writing.tenant_epoch,
             writing.node,
             attr,
-            self.store.records.child(at.dir, &at.name),
+            self.store.child(at.dir, &at.name),
         )
     }
 
@@ -235,20 +235,15 @@ impl FileCloser {
 
     /// Whether a close must make the file's content survive a power loss.
     fn syncs_at_close(&self, id: NodeId) -> bool {
-        self.publisher.has_fsync_durability()
-            || self.store.records.keeps_closed_values(id)
-            || self.store.records.is_pinned(id)
+        let node = self.store.node(id);
+        self.publisher.has_fsync_durability() || node.keeps_closed_values() || node.is_pinned
     }
 
-    /// Whether a failing drive could bring back content that this handle has written over. A temporary file is no value
-    /// yet, and an engine that writes it in layers must not wait for a sync of each.
+    /// Whether a failing drive could bring back content that this handle has written over.
     fn may_lose_overwrite(&self, handle: &Handle) -> bool {
         let Some(before) = handle.mtime_before_overwrite else { return false };
         let mtime = || handle.file.file_after_write_blocking().metadata()?.modified();
-        let place = || self.store.records.last_parent_and_name(handle.open.node);
-        self.store.horizon.may_lose_changes_with_drive()
-            && place().is_ok_and(|(_, name)| !is_temporary_name(&name))
-            && mtime().is_ok_and(|now| now != before)
+        self.store.editor.must_sync_overwrite(handle.open.node) && mtime().is_ok_and(|now| now != before)
     }
 
     /// Whether a close may take long, so that it must run on the pool. `attr` is that of the handle's file, if known.
@@ -260,9 +255,9 @@ impl FileCloser {
         let is_read_back =
             |bytes| bytes > limits::SUMMED_INLINE_BYTES && checksum.is_none_or(|c| c.sum(bytes).is_none());
         let publishes_slowly = |writing: &PendingWrite| {
+            let unreserved_bytes = || writing.closed_at().is_none().then(|| attr().allocated_bytes());
             writing.state(|write| write.is_synced)
-                || writing.closed_at().is_none() && self.store.quotas.must_evict_for(attr().allocated_bytes())
-                || self.store.horizon.predicts_sync_before_publishing(writing.begun)
+                || self.store.writer.may_publish_slowly(writing.begun, unreserved_bytes())
         };
         self.syncs_at_close(handle.open.node)
             || self.store.reader.keeps_checksums() && is_read_back(attr().size_bytes)

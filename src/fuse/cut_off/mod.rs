@@ -311,7 +311,7 @@ impl DescriptorRevoker {
             Ok(self.view.value_attr(
                 id,
                 os::stat(&**open.file.file_after_write_blocking())?,
-                self.store.tree.is_visible_or_staged_in_directory(id),
+                self.store.node(id).is_named,
             ))
         };
         Some(

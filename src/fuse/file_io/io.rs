@@ -44,7 +44,7 @@ use crate::fuse::writes::rules;
 use crate::fuse::writes::state::WriteEvent;
 use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self};
-use crate::store::space::allocator::growth::Allocation;
+use crate::store::space::allocator::growth::{Allocation, Written};
 
 const WHOLE_FILE_RANGE: Range<u64> = 0..u64::MAX;
 
@@ -210,10 +210,10 @@ impl FileIo {
                 let count = |e: &Error| {
                     handle.writing.iter().for_each(|writing| writing.integrity.count_if_refused(e))
                 };
-                if handle.is_short_of_room {
-                    self.store.allocator.require_edit_within_quota(id, file, at..end).inspect_err(count)?;
-                }
-                self.store.allocator.grant_and_check_edit_growth(id, file, at..end).inspect_err(count)
+                self.store
+                    .allocator
+                    .check_space_for_edit(id, file, at..end, handle.is_short_of_room)
+                    .inspect_err(count)
             }
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;
@@ -262,7 +262,7 @@ impl FileIo {
                     _ = writing.apply_event(WriteEvent::Sized(range.offset.saturating_add(range.length)))
                 })
             }
-            None => self.store.writer.allocate(id, file, is_edited, range),
+            None => self.store.writer.allocate(id, file, Written::InPlace, range),
         }
     }
 

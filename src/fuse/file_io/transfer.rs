@@ -128,7 +128,7 @@ impl FileIo {
             self.shared
                 .opens
                 .require_handle(request.fh)
-                .is_ok_and(|handle| self.store.allocator.must_reserve_before_growth(handle.written_node()))
+                .is_ok_and(|handle| self.store.node(handle.written_node()).never_evicts)
         };
         let needs_room = || self.store.allocator.might_filesystem_refuse_write(data.len() as u64);
         // If an in-place edit grows a value beyond the quota, that value is evicted, which may sync the disk.

@@ -23,7 +23,7 @@ use crate::fuse::inodes::places::{JournalDirectoryIndex, JournalEntryIndex};
 use crate::fuse::inodes::searches::LookupUsersByDirectory;
 use crate::fuse::inodes::unfinished::UnfinishedPuts;
 use crate::percent::{decode, encode};
-use crate::store::records::Records;
+use crate::store::base::Base;
 use crate::store::removal::Remover;
 use crate::store::service::stand_in::StandInTransfer;
 use crate::store::values::tree::KeyTree;
@@ -87,7 +87,7 @@ pub(in crate::fuse) struct InheritedInodes {
     stand_in: Arc<StandInTransfer>,
     tree: Arc<KeyTree>,
     remover: Arc<Remover>,
-    records: Arc<Records>,
+    base: Arc<Base>,
     top: NodeId,
     pub(super) places: JournalDirectoryIndex,
     states: RwLock<InheritedDirectoryStates>,
@@ -112,16 +112,16 @@ pub(in crate::fuse) struct InheritedInodes {
 
 tables!(InheritedInodes {
     places, states, files, missing_files, undecided_moves, vacated, refused_opens
-} except { stand_in, tree, remover, records, searches, puts, open_files });
+} except { stand_in, tree, remover, base, searches, puts, open_files });
 
 /// The node that now stands at `place`, which is a parent's inode number and an encoded name.
 fn find_node_by_parent_and_name(
-    records: &Records,
+    base: &Base,
     top: NodeId,
     places: &JournalDirectoryIndex,
     place: (u64, &str),
 ) -> Option<NodeId> {
-    path_to(places, place)?.iter().try_fold(top, |dir, name| records.child(dir, name))
+    path_to(places, place)?.iter().try_fold(top, |dir, name| base.child(dir, name))
 }
 
 /// The names that lead from the root of the mount to an entry, given as its parent's inode number and its encoded name.
@@ -150,7 +150,7 @@ impl InheritedInodes {
         for (number, target) in notes.moving {
             let Some(at) = places.find_by_inode_number(number) else { continue };
             // The daemon died during a rename. The rename has taken place if the old name is free.
-            match find_node_by_parent_and_name(&store.records, top, &places, places.parent_and_name(at)) {
+            match find_node_by_parent_and_name(store, top, &places, places.parent_and_name(at)) {
                 Some(_) => {}
                 None if make_missing.is_some() => undecided_moves.push((number, target.into_owned())),
                 None => places.set_parent_and_name(number, &target),
@@ -169,8 +169,7 @@ impl InheritedInodes {
             stand_in: Arc::clone(&store.stand_in),
             tree: Arc::clone(&store.tree),
             remover: Arc::clone(&store.remover),
-            records: Arc::clone(&store.records),
-
+            base: Arc::clone(&store.base),
             top,
             places,
             states: RwLock::new(InheritedDirectoryStates {
@@ -203,12 +202,7 @@ impl InheritedInodes {
             if closed.contains(&place.parent) || !closed.is_empty() && is_struck() {
                 continue;
             }
-            match find_node_by_parent_and_name(
-                &store.records,
-                top,
-                &known.places,
-                (place.parent, &place.word),
-            ) {
+            match find_node_by_parent_and_name(store, top, &known.places, (place.parent, &place.word)) {
                 Some(id) => _ = known.files.insert(number, id),
                 None if known.make_missing.is_some() => {
                     known.missing_files.push((number, place.into_owned()))
@@ -252,7 +246,7 @@ impl InheritedInodes {
         let (parent, word) = self.places.parent_and_name(at);
         let dir = if parent == ROOT.0 { self.top } else { self.resolve_without_creating(parent)? };
         let name = decode(word.as_bytes())?;
-        self.records.child(dir, &name).is_none().then(|| (dir, name.into()))
+        self.base.child(dir, &name).is_none().then(|| (dir, name.into()))
     }
 
     pub(super) fn state(&self, at: JournalEntryIndex) -> InheritedDirectoryState {
@@ -305,15 +299,13 @@ impl InheritedInodes {
         let Some(name) = decode(self.places.parent_and_name(at).1.as_bytes()) else {
             return InheritedDirectoryState::Struck;
         };
-        let find = || self.records.child(parent, &name).filter(|id| self.records.is_directory(*id));
+        let find = || self.base.child(parent, &name).filter(|id| self.base.node(*id).is_directory);
         if let Some(id) = find() {
             return InheritedDirectoryState::Adopted(id);
         }
         let missing = match &self.make_missing {
             _ if self.remover.will_restore_directories_at(parent) => InheritedDirectoryState::Pending,
-            Some(MissingDirectoryCreator(make))
-                if parent == self.top || self.tree.is_visible_or_staged_in_directory(parent) =>
-            {
+            Some(MissingDirectoryCreator(make)) if parent == self.top || self.base.node(parent).is_named => {
                 if cause == InheritedDirLookupPurpose::Use {
                     make(&self.stand_in, parent, &name);
                 }
@@ -386,7 +378,7 @@ impl InheritedInodes {
 
     /// The inode number that an earlier daemon gave this directory, if any.
     pub(in crate::fuse) fn inherited_number_of(&self, id: NodeId) -> Option<u64> {
-        if self.has_unresolved_directories() && self.records.is_directory(id) {
+        if self.has_unresolved_directories() && self.base.node(id).is_directory {
             self.resolve_entry_with_path_of(id);
         }
         self.journal_index_of(id).map(|at| self.places.number(at))

@@ -257,7 +257,7 @@ impl InodeNumberMap {
             let nodes = next_node_batch_after(cached, &mut rewrite.cached);
             is_whole &= nodes.len() < LINES_PER_REWRITE_STEP;
             for id in nodes {
-                match self.store.tree.has_nonzero_refcount(id) {
+                match self.store.node(id).is_referenced {
                     true => lines.push(InodeJournalLine::Cached(self.number(id).0)),
                     // Drop the unreferenced node here: a failed request releases it without telling the journal.
                     false => _ = cached.remove(&id),
@@ -393,7 +393,7 @@ impl InodeNumberMap {
         let mut journal = self.lock_journal().filter(|journal| lists_node(journal));
         self.store.tree.release_references(id, references);
         if let Some(journal) = &mut journal
-            && !self.store.tree.has_nonzero_refcount(id)
+            && !self.store.node(id).is_referenced
         {
             self.drop_directory_from_journal(journal, id);
             if let Some(cached) = &mut journal.cached {

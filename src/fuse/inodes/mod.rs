@@ -296,7 +296,7 @@ mod tests {
         let inodes = follow(&fs, &file, Some(make()));
         assert_eq!(inodes.inherited().resolve_without_creating(12), None);
         let b = inodes.node(INodeNo(12)).unwrap();
-        assert_eq!(fs.store.tree.parent(b).ok(), fs.store.records.child(top, b"a"));
+        assert_eq!(fs.store.tree.parent(b).ok(), fs.store.child(top, b"a"));
         inodes.journal_deleted_nodes(&[b]);
         inodes.invalidate_earlier_daemons_removed_dirs([top].into_iter());
         assert!(inodes.is_stale_from_earlier_daemon(INodeNo(14)));

@@ -187,8 +187,8 @@ impl InodeNumberMap {
     ) -> Result<()> {
         let begun = self
             .store
-            .records
-            .is_directory(id)
+            .node(id)
+            .is_directory
             .then(|| self.lock_unfinished_puts().begin_directory_rename(id, to))
             .flatten();
         let renamed = rename();

@@ -113,7 +113,7 @@ impl InodeNumberMap {
 
     /// Whether `name` is `.fencefs`, and `parent` is the root or a tenant's directory, where that name is reserved.
     pub(crate) fn is_reserved_name(&self, parent: NodeId, name: &[u8]) -> bool {
-        name == RESERVED && (parent == self.mount_root_node() || self.store.records.is_tenant_dir(parent))
+        name == RESERVED && (parent == self.mount_root_node() || self.store.node(parent).is_tenant_dir)
     }
 
     /// Fails with EPERM if `name` is the reserved `.fencefs`.

@@ -309,7 +309,7 @@ impl KernelCache {
         };
         self.inodes
             .node(*ino)
-            .and_then(|id| self.store.records.tenant_epoch_of(id))
+            .and_then(|id| self.store.tenant_epoch_of(id))
             .ok()
             .map(|tenant_epoch| tenant_epoch.number)
     }
@@ -323,7 +323,7 @@ impl KernelCache {
 
     /// Whether a removal is under way in a node's tenant, and blocks changes there.
     pub(super) fn is_being_removed(&self, id: NodeId) -> bool {
-        self.store.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_blocked_by_removal(&tenant_epoch))
+        self.store.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_blocked_by_removal(&tenant_epoch))
     }
 
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
@@ -406,8 +406,8 @@ impl KernelCache {
     pub(super) fn drop_state_if_inode_forgotten(&self, id: NodeId) {
         // An earlier daemon's references to a directory are not counted.
         let is_dropped = || match self.inodes.inherited().inherited_number_of(id) {
-            Some(_) => !self.store.tree.exists(id),
-            None => id != self.inodes.mount_root_node() && !self.store.tree.has_nonzero_refcount(id),
+            Some(_) => !self.store.node(id).exists,
+            None => id != self.inodes.mount_root_node() && !self.store.node(id).is_referenced,
         };
         // A look-up may bring the node back at any time, so each table stays locked from the check to the change.
         for notes in [&self.replaced, &self.listed_early] {
@@ -513,7 +513,7 @@ mod tests {
     fn closes_wait_for_invalidations_while_too_many_are_queued() {
         let (_dir, fs) = quiet();
         let kernel = listen(&fs.shared.cache.awaited);
-        let tenant_epoch = fs.store.records.tenant_epoch_of(fs.shared.inodes.mount_root_node()).unwrap();
+        let tenant_epoch = fs.store.tenant_epoch_of(fs.shared.inodes.mount_root_node()).unwrap();
         let _stuck = fall_behind(
             &fs.shared.cache,
             INVALIDATION_BACKLOG_THAT_DELAYS_CLOSE + 3 * INVALIDATIONS_AWAITED_PER_CLOSE,

@@ -70,7 +70,7 @@ impl KernelCache {
             in_use.iter().for_each(|id| self.invalidate_attributes(*id));
         }
         let gone: Vec<_> =
-            in_use.into_iter().filter(|id| !self.store.tree.is_directory_kept_across_removal(*id)).collect();
+            in_use.into_iter().filter(|id| !self.store.node(*id).is_kept_across_removal).collect();
         self.inodes.journal_deleted_nodes(&gone);
         self.await_inherited_listing_invalidation();
     }
@@ -92,7 +92,7 @@ impl KernelCache {
         while !known.is_empty() && known.len() < before {
             before = known.len();
             std::thread::sleep(PRUNED_NODE_FORGET_TIMEOUT);
-            known.retain(|id| self.store.tree.exists(*id));
+            known.retain(|id| self.store.node(*id).exists);
         }
         known
     }
@@ -107,16 +107,14 @@ impl KernelCache {
         let (sender, forgotten) = mpsc::channel();
         let Some(queues) = self.unawaited.lock().clone() else { return forgotten };
         let is_topmost = |id: &&NodeId| {
-            self.store.records.is_directory(**id)
-                && self.store.tree.parent(**id).is_ok_and(|dir| self.store.records.is_tenant_dir(dir))
+            self.store.node(**id).is_directory
+                && self.store.tree.parent(**id).is_ok_and(|dir| self.store.node(dir).is_tenant_dir)
         };
         let (topmost, others): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(is_topmost);
-        for (parent, name) in others
-            .into_iter()
-            .chain(topmost)
-            .filter_map(|id| self.store.records.last_parent_and_name(id).ok())
+        for (parent, name) in
+            others.into_iter().chain(topmost).filter_map(|id| self.store.last_parent_and_name(id).ok())
         {
-            if self.store.records.child(parent, &name).is_none() {
+            if self.store.child(parent, &name).is_none() {
                 let sender = sender.clone();
                 let then = Some(Box::new(move || _ = sender.send(())) as Job);
                 let entry = Invalidation::Entry { parent: self.inodes.number(parent), name, then };

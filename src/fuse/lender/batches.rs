@@ -56,10 +56,7 @@ impl Lender {
         let channel = self.channels.get(number)?;
         let (dir, credentials) = self.searchable_directory(who, ino)?;
         let opener = self.shared.opens.processes.opener_for_eviction_order(who);
-        self.shared
-            .opens
-            .activity
-            .record_tenant_use(self.store.records.tenant_epoch_of(dir)?.number, Instant::now());
+        self.shared.opens.activity.record_tenant_use(self.store.tenant_epoch_of(dir)?.number, Instant::now());
         let lend = |id| {
             self.store.reader.open_value_to_pass_to_client(
                 id,
@@ -95,7 +92,7 @@ impl Lender {
 
     /// Has other threads bring these names' records into memory, so that the disk reads for their opens overlap.
     fn prefetch_for_opens(&self, dir: NodeId, names: &[Box<[u8]>], through: &Arc<Handles>) {
-        for id in names.iter().filter_map(|name| self.store.records.child(dir, name)) {
+        for id in names.iter().filter_map(|name| self.store.child(dir, name)) {
             let reader = Arc::clone(&self.store.reader);
             let through = Arc::clone(through);
             self.shared.workers.run_job_of_kind(PoolJobKind::Lookup, move || {
@@ -108,7 +105,7 @@ impl Lender {
     fn searchable_directory(&self, who: Caller, ino: INodeNo) -> Result<(NodeId, Credentials)> {
         let dir = self.shared.inodes.node(ino)?;
         let credentials = who.credentials();
-        let attr = self.store.records.tenant_epoch_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
+        let attr = self.store.tenant_epoch_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
         if attr.kind != FileType::Directory {
             return Err(Error::new(Kind::NotDirectory, "the ioctl is for a directory"));
         }

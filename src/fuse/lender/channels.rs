@@ -172,7 +172,7 @@ impl Lender {
             return Err(Error::new(Kind::Unsupported, "no socket can be made on a read-only mount"));
         }
         self.store
-            .records
+            .reader
             .create_mount_for_client_fds(users)
             .map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
@@ -195,7 +195,7 @@ impl Lender {
     pub(crate) fn serve_connect_ioctl(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
         let tenant_epoch = self
             .record_opener_if_caller_allowed(who, ino)
-            .and_then(|_| self.store.records.tenant_epoch_of(self.shared.inodes.node(ino)?));
+            .and_then(|_| self.store.tenant_epoch_of(self.shared.inodes.node(ino)?));
         let number = match tenant_epoch
             .and_then(|tenant_epoch| self.channels.reserve_channel_number(tenant_epoch.number))
         {
@@ -224,7 +224,7 @@ impl Lender {
         if self.shared.gate.is_closed() {
             return Err(Error::new(Kind::Busy, "the mount is being handed over"));
         }
-        self.store.records.save_descriptors_passed_flag()?;
+        self.store.reader.save_descriptors_passed_flag()?;
         let listener =
             net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .map_err(failed)?;

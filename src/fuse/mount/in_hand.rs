@@ -119,7 +119,7 @@ mod tests {
         let by_key = (first..).map(VirtualIno::from_number).find(|it| it.is_by_key_directory()).unwrap();
         assert_eq!(
             fs.access.tenant_number(fs.shared.inodes.virtual_ino(by_key)),
-            Some(fs.store.records.tenant_epoch_of(top).unwrap().number)
+            Some(fs.store.tenant_epoch_of(top).unwrap().number)
         );
     }
 }

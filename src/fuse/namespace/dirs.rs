@@ -94,9 +94,9 @@ impl DirectoryEditor {
         let written = self.shared.writes.staged_under_name(at.dir, &*at.name);
         // For a name in the directory `by-key`, the kernel checks the tenant directory's mode, not the real parent's.
         let is_unchecked =
-            by_key && !self.store.records.is_tenant_dir(self.store.tree.access_controlling_directory(at.dir));
+            by_key && !self.store.node(self.store.tree.access_controlling_directory(at.dir)).is_tenant_dir;
         // Unlink the key before discarding the writes, so that a refusal leaves everything unchanged.
-        if let Some(id) = self.store.records.child(at.dir, &at.name) {
+        if let Some(id) = self.store.child(at.dir, &at.name) {
             if is_unchecked {
                 self.access.check_sticky(who, at.dir, self.view.attr_of(id, who)?.attr.uid)?;
             }
@@ -136,7 +136,7 @@ impl DirectoryEditor {
     pub(crate) fn rmdir(&self, name: &ParentInodeAndName) -> Result<()> {
         let at = self.access.resolve_name_refusing_by_key(name)?;
         self.shared.inodes.resolve_inherited_directory_name(at.dir, &at.name);
-        let id = self.store.records.child(at.dir, &at.name);
+        let id = self.store.child(at.dir, &at.name);
         self.refuse_directory_with_staged_values(id)?;
         self.store.namespace.remove_dir(at.dir, &at.name)?;
         self.shared.inodes.journal_deleted_nodes(id.as_slice());
@@ -153,7 +153,7 @@ impl DirectoryEditor {
                 .writes
                 .staged_under_name(dir, None)
                 .iter()
-                .any(|writing| self.store.tree.is_unpublished_value(writing.node))
+                .any(|writing| self.store.node(writing.node).is_unpublished)
         }) {
             return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));
         }

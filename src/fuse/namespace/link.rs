@@ -37,7 +37,7 @@ impl DirectoryEditor {
             // Programs copy the file when a link into another directory gives EXDEV. Within one directory they expect no
             // EXDEV, and copy on EPERM (docs/clients.md names them).
             return reply.error(match (self.shared.inodes.node(ino), self.shared.inodes.node(new.parent)) {
-                (Ok(id), Ok(dir)) if !self.store.tree.is_entry_of(id, dir) => fuser::Errno::EXDEV,
+                (Ok(id), Ok(dir)) if self.store.node(id).parent != Some(dir) => fuser::Errno::EXDEV,
                 _ => fuser::Errno::EPERM,
             });
         };

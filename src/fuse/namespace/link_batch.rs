@@ -65,11 +65,7 @@ impl DirectoryEditor {
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
             // Invalidate a name after EEXIST too: the caller looks it up next, and the kernel may have cached a miss.
             let has_value = |name| {
-                editor
-                    .store
-                    .records
-                    .child(call.dir, name)
-                    .is_some_and(|id| !editor.store.records.is_directory(id))
+                editor.store.child(call.dir, name).is_some_and(|id| !editor.store.node(id).is_directory)
             };
             let names = links.iter().zip(errors.iter());
             let names = names

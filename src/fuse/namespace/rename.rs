@@ -93,7 +93,7 @@ impl DirectoryEditor {
             _ if flags.is_empty() => RenameHow::Replace,
             _ => return Err(Error::new(Kind::Invalid, "these rename flags are not supported")),
         };
-        let replaced = self.store.records.child(to.at.dir, &to.at.name).filter(|_| how == RenameHow::Replace);
+        let replaced = self.store.child(to.at.dir, &to.at.name).filter(|_| how == RenameHow::Replace);
         self.rename_entry(who, EntryRename { from: &from.at, to: &to.at, how }).map_err(without_copy)?;
         replaced
             .and_then(|id| self.shared.opens.open_inode_of(id))
@@ -138,8 +138,8 @@ impl DirectoryEditor {
         }
         stall!("rename.chosen");
         let _names = self.lock_names_and_await_publications(&names, own.as_ref().map(|writing| writing.node));
-        let mut source = self.store.records.child(from.dir, &from.name);
-        let target = self.store.records.child(to.dir, &to.name);
+        let mut source = self.store.child(from.dir, &from.name);
+        let target = self.store.child(to.dir, &to.name);
         if source.is_some() {
             // If a removal has cancelled the caller's closed temporary file, the name belongs to the newer value.
             // The timer may have discarded that file by now.
@@ -156,7 +156,7 @@ impl DirectoryEditor {
                 &self.shared.writes.writes_creating_new_key(to.dir, &*to.name),
             )?;
         }
-        let is_directory = source.is_some_and(|id| self.store.records.is_directory(id));
+        let is_directory = source.is_some_and(|id| self.store.node(id).is_directory);
         if how == RenameHow::NoReplace {
             self.view.require_name_free(to)?;
         } else if how == RenameHow::Replace
@@ -175,7 +175,7 @@ impl DirectoryEditor {
                 .cache
                 .run_after_entry_invalidated(self.publisher.publish(&overwrite, Writer::StillOpen)?, || ());
             source.inspect(|old| self.shared.cache.invalidate_attributes(*old));
-            source = self.store.records.child(from.dir, &from.name);
+            source = self.store.child(from.dir, &from.name);
         }
         let Some(id) = source else {
             return self.publish_staged_under_new_name(who, &own.ok_or_else(Error::no_key)?, change);
@@ -245,12 +245,12 @@ impl DirectoryEditor {
             // The request runs again, and must find the value under its old name.
             Err(e) => {
                 self.set_name_of_staged_write(writing, change.from)?;
-                if self.store.records.child(change.to.dir, &change.to.name) != Some(writing.node) {
+                if self.store.child(change.to.dir, &change.to.name) != Some(writing.node) {
                     return Err(e);
                 }
             }
         }
-        if self.store.records.child(change.from.dir, &change.from.name) == Some(writing.node) {
+        if self.store.child(change.from.dir, &change.from.name) == Some(writing.node) {
             // Another thread's close has published the value under its old name meanwhile, so rename that key.
             self.rename_key(who, change)?;
         }

@@ -43,7 +43,7 @@ impl NodeView {
         let lost =
             match (self.shared.opens.open_inode_of(id), self.shared.retries.valid_value_kept_open(who, id)) {
                 // Give ENOENT, not ESTALE: the kernel does not look a removed working directory up again.
-                _ if self.store.records.is_directory(id) => {
+                _ if self.store.node(id).is_directory => {
                     return Err(Error::new(Kind::NotFound, "no such directory any more"));
                 }
                 // The inode was opened just before it lost its key. Another value's length would cut or pad its page cache.
@@ -66,7 +66,7 @@ impl NodeView {
         self.shared.writes.overwrites_of(open.node, WriteState::uses_old_values_inode).into_iter().rfind(
             |writing| {
                 let process = self.shared.opens.processes.verified_process(who);
-                let is_named = self.store.tree.is_visible_or_staged_in_directory(open.node);
+                let is_named = self.store.node(open.node).is_named;
                 writing.state(|write| {
                     let is_writer = write.is_opener(process) || process.is_among(&write.inheriting_writers);
                     is_writer && (write.is_staged() || write.is_open() && !is_named)
@@ -123,11 +123,8 @@ impl NodeView {
         id: NodeId,
         writing: &PendingWrite,
     ) -> Result<AttrWithTtl> {
-        let attr = self.value_attr(
-            id,
-            writing.file.attr_without_waiting()?,
-            self.store.tree.is_visible_or_staged_in_directory(writing.node),
-        );
+        let attr =
+            self.value_attr(id, writing.file.attr_without_waiting()?, self.store.node(writing.node).is_named);
         Ok(AttrWithTtl::uncached(attr))
     }
 
@@ -144,14 +141,7 @@ impl NodeView {
             .overwrites_of(open.node, |w| w.is_staged() || w.uses_old_values_inode())
             .is_empty();
         let ttl = if open.has_writers() || is_overwritten { ZERO_TTL } else { self.cache_ttl(open.node) };
-        Ok(AttrWithTtl {
-            attr: self.value_attr(
-                open.node,
-                attr,
-                self.store.tree.is_visible_or_staged_in_directory(open.node),
-            ),
-            ttl,
-        })
+        Ok(AttrWithTtl { attr: self.value_attr(open.node, attr, self.store.node(open.node).is_named), ttl })
     }
 
     pub(crate) fn named_value_attr(&self, id: NodeId, attr: os::Attr) -> FileAttr {
@@ -221,8 +211,8 @@ impl NodeView {
         open: &'a OpenInode,
     ) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
-            && !self.store.records.is_attached(open.node)
-            && self.store.tree.is_visible_or_staged_in_directory(open.node)
+            && !self.store.node(open.node).is_attached
+            && self.store.node(open.node).is_named
             && let Some(value) =
                 self.store.reader.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
         {

@@ -21,12 +21,8 @@ use crate::store::{NodeId, ROOT};
 impl NodeView {
     /// Whether `node` is the directory of a tenant that the caller may not enter. statfs(2) needs no permission on it.
     fn is_closed_to(&self, who: Caller, node: NodeId) -> bool {
-        let known = self
-            .store
-            .records
-            .is_tenant_dir(node)
-            .then(|| who.credentials())
-            .filter(|it| it.uid != UNKNOWN_ID);
+        let known =
+            self.store.node(node).is_tenant_dir.then(|| who.credentials()).filter(|it| it.uid != UNKNOWN_ID);
         known.is_some_and(|who| !self.store.tree.is_tenant_open_to(node, &who))
     }
 

@@ -66,14 +66,14 @@ impl RequestTargetFile {
 impl NodeView {
     /// A node's directory and name, or the last ones that it had.
     pub(crate) fn current_or_last_name(&self, id: NodeId) -> Option<EntryName> {
-        self.store.records.last_parent_and_name(id).ok().map(|(dir, name)| EntryName { dir, name })
+        self.store.last_parent_and_name(id).ok().map(|(dir, name)| EntryName { dir, name })
     }
 
     /// The staged write that this caller's requests on inode `id` apply to: its own overwrite, or the inode's new value.
     pub(crate) fn staged_write_seen_by_caller(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
         // A write's state lags behind its publication. Meanwhile the value has its key, and may be overwritten already.
         let is_linked =
-            |w: &PendingWrite| w.integrity.is_published() && !self.store.tree.is_unpublished_value(w.node);
+            |w: &PendingWrite| w.integrity.is_published() && !self.store.node(w.node).is_unpublished;
         let is_own = |w: &Arc<PendingWrite>| w.is_opener(who) && !is_linked(w);
         let own = self.shared.writes.overwrites_of(id, WriteState::is_staged).into_iter().find(is_own);
         let by_inode =
@@ -86,7 +86,7 @@ impl NodeView {
 
     pub(crate) fn target_file_for_caller(&self, who: Caller, id: NodeId) -> RequestTargetFile {
         let unlinked = || match self.shared.opens.open_inode_of(id) {
-            _ if self.store.tree.is_visible_or_staged_in_directory(id) => None,
+            _ if self.store.node(id).is_named => None,
             // The mount must never change an attached Mooncake file, even after it has lost its name.
             Some(open) => open.span.is_none().then(|| Arc::clone(open.file.file_without_waiting())),
             None => self.shared.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file),
@@ -104,7 +104,7 @@ impl NodeView {
             (RequestTargetFile::Staged(writing), _) => {
                 writing.check_not_cancelled_by_removal().map(|()| subject)
             }
-            (_, Some(open)) if !self.store.tree.is_visible_or_staged_in_directory(id) => {
+            (_, Some(open)) if !self.store.node(id).is_named => {
                 open.check_not_deleted_by_removal().map(|()| subject)
             }
             _ => Ok(subject),
@@ -124,7 +124,7 @@ impl NodeView {
     pub(crate) fn file_with_xattrs(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
         let key = self.current_node_after_overwrites(who, id);
         match self.target_file_for_caller(who, key).into_staged_or_unlinked_file() {
-            None if !self.store.records.is_directory_without_record(key) => {
+            None if !self.store.node(key).is_implied_directory => {
                 match self.store.attributes.open_record_for_attributes(key) {
                     Err(_) if self.current_node_after_overwrites(who, id) != key => {
                         Err(Error::retryable_after_lost_race())
@@ -140,7 +140,7 @@ impl NodeView {
     pub(crate) fn writes_under_name_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let at = match () {
             () if id == self.shared.inodes.mount_root_node() || !self.shared.writes.has_staged() => None,
-            () if self.store.tree.is_visible_or_staged_in_directory(id) => self.current_or_last_name(id),
+            () if self.store.node(id).is_named => self.current_or_last_name(id),
             () => self
                 .shared
                 .writes
@@ -161,9 +161,8 @@ impl NodeView {
 
     /// Whether `e` means that the file `id` has lost its key or expired. Never true for a directory.
     pub(crate) fn is_lost_key_error(&self, id: NodeId, e: &Error) -> bool {
-        let is_lost =
-            || !self.store.tree.is_visible_or_staged_in_directory(id) || self.store.lifetimes.has_expired(id);
-        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.records.is_directory(id)
+        let is_lost = || !self.store.node(id).is_named || self.store.lifetimes.has_expired(id);
+        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.node(id).is_directory
     }
 
     /// Fails with EEXIST if a key or a staged write has the name. The writes are checked first, since a publication links
@@ -178,7 +177,7 @@ impl NodeView {
         written: &[Arc<PendingWrite>],
         at: &EntryName,
     ) -> Result<()> {
-        if !written.is_empty() || self.store.records.child(at.dir, &at.name).is_some() {
+        if !written.is_empty() || self.store.child(at.dir, &at.name).is_some() {
             return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
         }
         Ok(())

@@ -33,7 +33,7 @@ use crate::store::base::disk::checksum::ChecksumBeforeEdit;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::open_nodes::OpenGuard;
 use crate::store::base::open_writes::StagedState;
-use crate::store::records::Records;
+
 use crate::store::values::survivors::Survivors;
 use crate::store::values::survivors::descriptors::OpenFile;
 use crate::sync::Mutex;
@@ -399,15 +399,10 @@ impl OpenFileTable {
     }
 
     /// The allocated bytes of unlinked files that are still open, of one tenant or of all. Their last close frees them.
-    pub(crate) fn bytes_of_open_unlinked_files(
-        &self,
-        survivors: &Survivors,
-        records: &Records,
-        tenant: Option<&Tenant>,
-    ) -> u64 {
+    pub(crate) fn bytes_of_open_unlinked_files(&self, survivors: &Survivors, tenant: Option<&Tenant>) -> u64 {
         let handles = self.handles();
-        let survivors = survivors.files_of(tenant);
-        let mut files: HashMap<_, _> = survivors.iter().map(|(id, file)| (*id, file)).collect();
+        let inherited = survivors.files_of(tenant);
+        let mut files: HashMap<_, _> = inherited.iter().map(|(id, file)| (*id, file)).collect();
         for handle in
             handles.values().filter(|h| tenant.is_none_or(|tenant| h.open.tenant_epoch.tenant == *tenant))
         {
@@ -417,7 +412,7 @@ impl OpenFileTable {
             );
         }
         files.into_values().map(|file| os::unlinked_bytes(&**file)).sum::<u64>()
-            + records.deleted_bytes_open_in_clients(tenant)
+            + survivors.deleted_bytes_open_in_clients(tenant)
     }
 
     pub(crate) fn open_node_ids(&self) -> Vec<NodeId> {

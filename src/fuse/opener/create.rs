@@ -64,7 +64,7 @@ impl FileOpener {
         named: &ResolvedEntryName,
         mode: ModeAndUmask,
     ) -> Result<OpenedFile> {
-        let child = || self.store.records.child(named.at.dir, &named.at.name);
+        let child = || self.store.child(named.at.dir, &named.at.name);
         let found = child();
         match self.create_or_open_with_name_locked(op, named, mode) {
             Ok(opened) => {
@@ -104,7 +104,7 @@ impl FileOpener {
         // 2. Open the published value. This follows the join, since a staged value may have been published just now.
         let made = self.open_inode_to_reuse_for_new_value(&verdicts);
         let held = made.as_ref().and_then(|made| made.writing.as_ref());
-        if let Some(id) = self.store.records.child(at.dir, &at.name)
+        if let Some(id) = self.store.child(at.dir, &at.name)
             && !held.is_some_and(|held| held.state(WriteState::hides_old_value))
         {
             return self.open_published(op, id);
@@ -116,7 +116,7 @@ impl FileOpener {
                 .with_raised_count(made.node, || self.stage_on_other_writers_inode(op, &made));
         }
 
-        let is_plain = self.store.tree.is_plain(at.dir);
+        let is_plain = self.store.node(at.dir).is_plain;
         let is_temporary = self.publisher.defers_temp_files()
             && !is_plain
             && written.is_empty()

@@ -148,7 +148,7 @@ impl FileOpener {
         passthrough: Passthrough,
     ) -> Result<InodeOpenCountGuard<'_>> {
         self.publisher.count_inode_open(id, None).or_else(|_| {
-            let inode = self.new_inode(id, self.store.records.tenant_epoch_of(id)?, Arc::clone(file).into());
+            let inode = self.new_inode(id, self.store.tenant_epoch_of(id)?, Arc::clone(file).into());
             let may_pass = passthrough == Passthrough::Allowed && span.is_none();
             let backing = if may_pass { self.register_passthrough_backing(op, file) } else { None };
             self.publisher.count_inode_open(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
@@ -316,7 +316,7 @@ impl FileOpener {
         // Cached pages may be stale if the file can also be changed by passthrough, or was unlinked or replaced.
         let is_passed_by = || {
             self.shared.opens.is_passthrough_enabled() && open.span.is_none()
-                || !self.store.tree.is_visible_or_staged_in_directory(open.node)
+                || !self.store.node(open.node).is_named
         };
         match open.backing {
             // The backing file and the page cache of a shared inode hold the old value.
@@ -355,9 +355,9 @@ impl FileOpener {
             // O_DSYNC writes must reach the daemon: their sync publishes the value, and is noted in its record.
             || flags.has(libc::O_DSYNC)
             // In a tenant that never evicts, a write that exceeds the quota must be refused before it happens.
-            || self.store.allocator.must_reserve_before_growth(open.node)
+            || self.store.node(open.node).never_evicts
             // The same holds for a write that would cost a value its pin.
-            || self.store.records.is_pinned(open.node)
+            || self.store.node(open.node).is_pinned
     }
 
     /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a
@@ -369,9 +369,7 @@ impl FileOpener {
         // This value may still be written through another inode: that of the old value which it has replaced.
         let is_written = || open.has_writers() || self.shared.writes.is_open(open.node);
         // If the key now names a newer value, the kernel may have cached that value's length for this old inode.
-        let may_mislead = || {
-            is_written() && !writes_cached || !self.store.tree.is_visible_or_staged_in_directory(open.node)
-        };
+        let may_mislead = || is_written() && !writes_cached || !self.store.node(open.node).is_named;
         self.shared.cache.was_opened_for_overwrite(open.node)
             || self.shared.cache.supports_direct_io_mmap() && may_mislead()
     }

@@ -90,15 +90,15 @@ impl FileOpener {
         let at = EntryName { dir: dir?, name };
         let stored = self.open_stored_file(&at);
         let is_same_file = stored.as_ref().is_some_and(|(_, _, attr)| file.is_file(attr));
-        let epoch = self.store.records.tenant_epoch_of(at.dir).ok()?.epoch;
-        if !is_same_file && (!is_locked || self.store.tree.is_plain(at.dir) || file.is_removed(epoch)) {
+        let epoch = self.store.tenant_epoch_of(at.dir).ok()?.epoch;
+        if !is_same_file && (!is_locked || self.store.node(at.dir).is_plain || file.is_removed(epoch)) {
             return None;
         }
         let inode = match stored
             .filter(|(_, _, attr)| is_same_file || attr.size_bytes <= rules::MAX_PID_FILE_BYTES)
         {
             Some((id, record, _)) => {
-                self.new_inode(id, self.store.records.tenant_epoch_of(id).ok()?, Arc::new(record).into())
+                self.new_inode(id, self.store.tenant_epoch_of(id).ok()?, Arc::new(record).into())
             }
             None => {
                 let writing = self
@@ -117,9 +117,8 @@ impl FileOpener {
     }
 
     fn open_stored_file(&self, at: &EntryName) -> Option<(NodeId, File, Attr)> {
-        let is_record =
-            |id: &NodeId| !self.store.records.is_directory(*id) && !self.store.records.is_attached(*id);
-        let id = self.store.records.child(at.dir, &at.name).filter(is_record)?;
+        let is_record = |id: &NodeId| !self.store.node(*id).is_directory && !self.store.node(*id).is_attached;
+        let id = self.store.child(at.dir, &at.name).filter(is_record)?;
         let record = self.store.attributes.open_record_for_attributes(id).ok()??;
         let attr = os::stat(&record).ok()?;
         Some((id, record, attr))

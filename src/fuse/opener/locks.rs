@@ -20,7 +20,7 @@ impl FileOpener {
     pub(super) fn is_locked_in_place(&self, op: OpenRequest, open: &OpenInode) -> Result<bool> {
         let is_own =
             |writing: &Arc<PendingWrite>| writing.state(|write| write.is_written_by_thread(op.who.tid));
-        let is_candidate = self.store.tree.is_visible_or_staged_in_directory(open.node)
+        let is_candidate = self.store.node(open.node).is_named
             && self.view.staged_writes_through_inode(open.node).iter().all(is_own);
         Ok(is_candidate
             && self.shared.cache.is_locked(open.node)?

@@ -114,15 +114,11 @@ impl FileOpener {
         let only_reads = !op.flags.writes();
         let kept_open = self.shared.retries.value_kept_open(who, id).filter(|_| only_reads);
         let seen = kept_open.as_ref().and_then(|kept_open| kept_open.staged);
-        if seen.is_some_and(|seen| seen != StagedFileVisibility::Readable)
-            && !self.store.tree.is_visible_or_staged_in_directory(id)
-        {
+        if seen.is_some_and(|seen| seen != StagedFileVisibility::Readable) && !self.store.node(id).is_named {
             return not_found("the value was still being written");
         }
         let has_no_key = || {
-            self.view
-                .current_or_last_name(id)
-                .is_some_and(|at| self.store.records.child(at.dir, &at.name).is_none())
+            self.view.current_or_last_name(id).is_some_and(|at| self.store.child(at.dir, &at.name).is_none())
         };
         let writes_by_path = !only_reads && who.arrival != RetryRouteToInode::ByDescriptor;
         match self.open_node(op, id) {
@@ -202,7 +198,7 @@ impl FileOpener {
                 return self.open_for_in_place_edit(op, id);
             }
             // Only while the value is unpublished. Afterwards it opens like any other, even if its close is still running.
-            (Some(open), ..) if self.store.tree.is_unpublished_value(id) && !has_own() => {
+            (Some(open), ..) if self.store.node(id).is_unpublished && !has_own() => {
                 return self.open_staged(op, open);
             }
             _ if self.store.lifetimes.has_expired(id)
@@ -217,7 +213,7 @@ impl FileOpener {
                 };
             }
             _ if !flags.writes() => return self.open_to_read(op, id),
-            _ if self.store.tree.is_plain(id) || open.as_ref().is_some_and(|open| self.is_log(open)) => {
+            _ if self.store.node(id).is_plain || open.as_ref().is_some_and(|open| self.is_log(open)) => {
                 return self.open_for_in_place_edit(op, id);
             }
             // The kernel's retry shows whether the caller reopens a descriptor of its own overwrite.
@@ -266,7 +262,7 @@ impl FileOpener {
     fn is_log(&self, open: &OpenInode) -> bool {
         open.uses.is_appended_to.load(Ordering::Relaxed)
             && open.has_writers()
-            && self.store.tree.is_visible_or_staged_in_directory(open.node)
+            && self.store.node(open.node).is_named
     }
 
     /// What the caller may be writing through a descriptor of this inode. A reopen (`/dev/fd/N`) must write that too.
@@ -294,7 +290,7 @@ impl FileOpener {
         }
         let is_written =
             || open.uses.edits.load(Ordering::Relaxed) > 0 || open.writing.iter().any(is_inherited);
-        (op.flags.truncates() && self.store.tree.is_visible_or_staged_in_directory(open.node) && is_written())
+        (op.flags.truncates() && self.store.node(open.node).is_named && is_written())
             .then_some(ReopenTarget::InPlace)
     }
 
@@ -406,7 +402,7 @@ impl FileOpener {
         let from = if op.flags.has(libc::O_DIRECT) { ReadFrom::Disk } else { ReadFrom::PageCache };
         if let Ok(open) = self.publisher.count_inode_open(id, None) {
             self.store.reader.check_for_further_reader(id, from)?;
-            if self.store.tree.is_visible_or_staged_in_directory(id) {
+            if self.store.node(id).is_named {
                 self.store.hits.record_use_and_count_hit(id, opener);
                 let opened = self.add_read_or_edit_handle(op, open, HandleAccess::Read)?;
                 self.store.hits.count_read_bytes(id, opened.attr.size);
@@ -443,8 +439,7 @@ impl FileOpener {
             .then(|| self.shared.opens.open_inode_of(id))??;
         let is_usable = open.span.is_none()
             && open.check_not_deleted_by_removal().is_ok()
-            && (!self.store.tree.is_visible_or_staged_in_directory(id)
-                || self.store.tree.is_unpublished_value(id));
+            && (!self.store.node(id).is_named || self.store.node(id).is_unpublished);
         is_usable.then(|| Arc::clone(open.file.file_after_write_blocking()))
     }
 

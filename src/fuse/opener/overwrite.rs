@@ -297,7 +297,7 @@ impl FileOpener {
             self.shared.cache.note_inode_opened_for_overwrite(made.node);
         }
         // Reuse the inode only while its value is unpublished. Later, this O_TRUNC would empty its readers' page cache.
-        if self.store.tree.is_unpublished_value(made.node) {
+        if self.store.node(made.node).is_unpublished {
             self.begin_overwrite_on_old_inode(op, old.node, &old)
         } else {
             Err(Error::retryable_after_lost_race())
@@ -346,7 +346,7 @@ impl FileOpener {
             && op.who.arrival != RetryRouteToInode::ByDescriptor
             && !self.shared.cache.is_locked(id)?
         {
-            if self.store.tree.is_unpublished_value(id) && !op.is_create() {
+            if self.store.node(id).is_unpublished && !op.is_create() {
                 return Err(Error::new(
                     Kind::Locked,
                     "the process is still writing another value of the key",
@@ -403,11 +403,7 @@ impl FileOpener {
     ) -> Result<Arc<PendingWrite>> {
         let at = self.current_name_of(old)?;
         // A writer's own new file hides from it a value that another process has published meanwhile.
-        let unseen = self
-            .store
-            .records
-            .child(at.dir, &at.name)
-            .filter(|_| self.store.tree.is_unpublished_value(old.node));
+        let unseen = self.store.child(at.dir, &at.name).filter(|_| self.store.node(old.node).is_unpublished);
         let writing = self.begin_write(op, self.stage_replacement(op.who, old, &at)?, at, inode);
         if let Some(unseen) = unseen {
             writing.apply_event(WriteEvent::Truncated(TruncationTarget::Of(unseen)));
@@ -439,10 +435,9 @@ impl FileOpener {
         drop(name);
         // The kernel has checked only the old value's permissions. Also check any file renamed onto its name meanwhile.
         let mut checked = vec![Some(old.node), self.store.tree.value_that_overwrote(old.node)];
-        while let Some(now) =
-            self.store.records.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
+        while let Some(now) = self.store.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
         {
-            if !self.store.records.is_directory(now)
+            if !self.store.node(now).is_directory
                 && let Ok(Some(file)) = self.store.attributes.open_record_for_attributes(now)
             {
                 self.access.check_open_permission(op.who, now, &file, op.flags)?;

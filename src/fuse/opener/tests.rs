@@ -138,7 +138,7 @@ fn in_no_order_is_an_open_inode_told_its_successors_length() {
     let (_dir, fs) = quiet();
     explore_interleavings(200, move || {
         replace(&fs, 0, false);
-        let id = fs.store.records.child(fs.shared.inodes.mount_root_node(), b"key").unwrap();
+        let id = fs.store.child(fs.shared.inodes.mount_root_node(), b"key").unwrap();
         fs.store.editor.truncate(id, 2).unwrap();
         fs.store.tree.add_reference(id).unwrap();
         let theirs = Arc::clone(&fs);

@@ -104,7 +104,7 @@ impl ValuePublisher {
         self.shared.cache.invalidate_listing(at.dir);
         let is_created_by_path =
             writing.state(|write| write.inode == WrittenInode::Created { by_key: false });
-        let may_be_cached = !is_created_by_path || self.store.records.child(at.dir, &at.name).is_some();
+        let may_be_cached = !is_created_by_path || self.store.child(at.dir, &at.name).is_some();
         Ok(may_be_cached.then_some(at))
     }
 
@@ -195,7 +195,7 @@ impl ValuePublisher {
             NodeOrVirtualInode::Node(id) => id,
             NodeOrVirtualInode::Virtual(v) => self.store.tree.tenant_node_in_slot(v.scope).ok()?,
         };
-        self.store.records.tenant_epoch_of(id).ok().map(|epoch| epoch.number)
+        self.store.tenant_epoch_of(id).ok().map(|epoch| epoch.number)
     }
 
     /// Tells the name's values that were closed before `finished` that they must not replace `writing`. Waits for one that
@@ -219,14 +219,14 @@ impl ValuePublisher {
             return;
         }
         let at = writing.target_name();
-        if let Some(old) = self.store.records.child(at.dir, &at.name).filter(|old| *old != writing.node) {
+        if let Some(old) = self.store.child(at.dir, &at.name).filter(|old| *old != writing.node) {
             self.drop_value_unless_kept(&at, old);
         }
     }
 
     /// Makes the value `id` a miss, unless it is pinned or its tenant never evicts.
     pub(super) fn drop_value_unless_kept(&self, at: &EntryName, id: NodeId) {
-        if self.store.records.is_pinned(id) || self.store.records.keeps_closed_values(id) {
+        if self.store.node(id).is_pinned || self.store.node(id).keeps_closed_values() {
             return;
         }
         if let Err(e) = self.store.namespace.unlink(at.dir, &at.name) {

@@ -96,7 +96,7 @@ impl ValuePublisher {
     fn is_only_file_with_its_name(&self, writing: &PendingWrite) -> bool {
         let at = writing.target_name();
         self.shared.writes.staged_writes_at(at.dir, Some(&at.name)).len() == 1
-            && self.store.records.child(at.dir, &at.name).is_none()
+            && self.store.child(at.dir, &at.name).is_none()
     }
 
     /// The timer's task: publishes the values whose rename is overdue. Returns the next pause, or `None` if no value waits.

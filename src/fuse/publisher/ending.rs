@@ -119,7 +119,7 @@ impl ValuePublisher {
         }
         let is_equal = (old.size_bytes, old.mode, old.uid, old.gid) == (0, new.mode, new.uid, new.gid)
             && have_same_attributes(new_file, old_file)?;
-        let key = self.store.records.child(at.dir, &at.name);
+        let key = self.store.child(at.dir, &at.name);
         // The writer's truncation may apply to a newer value than this inode's.
         let empties_newer_value = key.is_some_and(|key| {
             key != handle.open.node && !writing.state(|w| rules::empty_write_yields_to_value(w, key))

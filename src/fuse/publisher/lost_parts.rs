@@ -39,7 +39,7 @@ use crate::store::NodeId;
 
 impl ValuePublisher {
     fn is_tracked(&self, at: &EntryName) -> bool {
-        is_temporary_name(&at.name) && !self.store.tree.is_plain(at.dir)
+        is_temporary_name(&at.name) && !self.store.node(at.dir).is_plain
     }
 
     /// The state of a temporary file that is not listed. Only a crash can have cost the list a put that is under way.
@@ -140,12 +140,12 @@ impl ValuePublisher {
             return Ok(());
         }
         require_blocking_allowed("a temporary file that may lack a part")?;
-        let published = self.store.records.child(at.dir, &at.name);
+        let published = self.store.child(at.dir, &at.name);
         let mut files = own.map(|own| own.node).into_iter().chain(published);
-        let Some(id) = files.find(|id| self.store.records.is_regular_file(*id)) else { return Ok(()) };
+        let Some(id) = files.find(|id| self.store.node(*id).is_regular_file) else { return Ok(()) };
         let why = "a temporary file was not renamed, since an earlier part of it may have been dropped";
         log::info!("{why}");
-        if put.is_none() || self.store.records.keeps_closed_values(id) || self.store.records.is_pinned(id) {
+        if put.is_none() || self.store.node(id).keeps_closed_values() || self.store.node(id).is_pinned {
             return Err(Error::new(Kind::NotFound, why));
         }
         stall!("rename.refused");
@@ -155,7 +155,7 @@ impl ValuePublisher {
             .staged_under_name(at.dir, &*at.name)
             .iter()
             .for_each(|writing| self.discard(writing));
-        if self.store.records.child(at.dir, &at.name).is_some() {
+        if self.store.child(at.dir, &at.name).is_some() {
             self.store.namespace.unlink(at.dir, &at.name)?;
         }
         self.stop_tracking_temp_file(at);

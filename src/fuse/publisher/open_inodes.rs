@@ -17,7 +17,7 @@ impl ValuePublisher {
     pub(super) fn journal_opened_inode(&self, open: &OpenInode) {
         if self.shared.inodes.has_journal()
             && !open.writing.as_ref().is_some_and(|writing| writing.state(awaits_its_name))
-            && let Ok((dir, name)) = self.store.records.last_parent_and_name(open.node)
+            && let Ok((dir, name)) = self.store.last_parent_and_name(open.node)
         {
             self.journal_inode_under_name(open, &EntryName { dir, name });
         }
@@ -45,8 +45,7 @@ impl ValuePublisher {
     /// Lists the open inodes that a rename has brought to a name.
     pub(crate) fn journal_inodes_renamed_to(&self, at: &EntryName) {
         let written = self.shared.writes.staged_under_name(at.dir, &*at.name);
-        let nodes =
-            written.iter().map(|writing| writing.node).chain(self.store.records.child(at.dir, &at.name));
+        let nodes = written.iter().map(|writing| writing.node).chain(self.store.child(at.dir, &at.name));
         for open in nodes.filter_map(|id| self.count_inode_open(id, None).ok()) {
             // The daemon keeps a closed temporary file open until its rename.
             let is_closed = open.writing.as_ref().is_some_and(|writing| !writing.state(WriteState::is_open));

@@ -138,7 +138,6 @@ impl ValuePublisher {
         };
         match self
             .store
-            .records
             .child(at.dir, &at.name)
             .filter(yields)
             .map_or(Ok(None), |key| self.store.tree.attr(key))
@@ -154,7 +153,7 @@ impl ValuePublisher {
         let Some(old) = writing.state(|write| write.inode.overwritten_node()) else { return Ok(false) };
         let at = writing.target_name();
         let is_log = self.shared.opens.open_inode_of(old).is_some_and(|open| open.is_written_in_place())
-            && self.store.records.child(at.dir, &at.name) == Some(old)
+            && self.store.child(at.dir, &at.name) == Some(old)
             && writing.is_empty()
             && !writing.integrity.has_failed();
         if !is_log {

@@ -35,7 +35,7 @@ impl ValuePublisher {
         self.fail_staged_rivals(writing, &e);
         let at = writing.target_name();
         let is_rival = |id: &_| writing.state(|write| write.rivals.contains(id));
-        if let Some(part) = self.store.records.child(at.dir, &at.name).filter(is_rival) {
+        if let Some(part) = self.store.child(at.dir, &at.name).filter(is_rival) {
             self.drop_value_unless_kept(&at, part);
         }
         Err(e)

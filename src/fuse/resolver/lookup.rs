@@ -123,17 +123,17 @@ impl NameResolver {
             writing.state(|write| write.hides_old_value() && !write.shows_name_while_held())
                 && !writing.is_opener(who)
         });
-        let mut child = self.store.records.child(dir, name).filter(|_| !is_outdated);
+        let mut child = self.store.child(dir, name).filter(|_| !is_outdated);
         while let Some(id) = child.filter(|id| !self.store.lifetimes.has_expired(*id)) {
             match self.view.count_lookup_and_get_attr(who, id) {
                 // Only the `by-key` directory lists this key. An unlink would not invalidate this path, so forbid caching.
-                Ok(found) if !self.store.tree.is_entry_of(id, dir) => {
+                Ok(found) if self.store.node(id).parent != Some(dir) => {
                     return Ok(found.with_ttl_capped(ZERO_TTL));
                 }
                 Ok(found) => return Ok(found.with_ttl_capped(ttl)),
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
                 // The value was replaced just now. The key never went missing, so try its new node.
-                Err(_) => child = self.store.records.child(dir, name).filter(|now| *now != id),
+                Err(_) => child = self.store.child(dir, name).filter(|now| *now != id),
             }
         }
         let ttl = ttl.min(ttl_if_kernel_can_invalidate(FuseKernelFeature::MissInvalidation));
@@ -209,7 +209,7 @@ impl NameResolver {
         kind: RecordKind,
     ) -> Result<Option<ValueKeptOpenForRetry>> {
         if let Some(open) =
-            self.shared.opens.open_inode_of(node).filter(|_| self.store.tree.is_unpublished_value(node))
+            self.shared.opens.open_inode_of(node).filter(|_| self.store.node(node).is_unpublished)
         {
             let seen =
                 open.writing.as_ref().map_or(StagedFileVisibility::Hidden, |writing| writing.visibility(who));
@@ -217,10 +217,10 @@ impl NameResolver {
             let tenant_epoch = Arc::clone(&open.tenant_epoch);
             return Ok(Some(ValueKeptOpenForRetry { node, kind, file, tenant_epoch, staged: Some(seen) }));
         }
-        if self.store.records.is_attached(node) || self.store.reader.needs_verification_before_use(node) {
+        if self.store.node(node).is_attached || self.store.reader.needs_verification_before_use(node) {
             return Ok(None);
         }
-        match self.store.records.tenant_epoch_of(node).and_then(|tenant_epoch| {
+        match self.store.tenant_epoch_of(node).and_then(|tenant_epoch| {
             Ok((tenant_epoch, self.store.attributes.open_record_for_attributes(node)?))
         }) {
             Ok((tenant_epoch, file)) => Ok(file.map(|file| ValueKeptOpenForRetry {

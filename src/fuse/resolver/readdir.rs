@@ -220,7 +220,7 @@ impl NameResolver {
         for writing in created {
             let name = writing.target_name().name;
             if writing.visibility(who) != StagedFileVisibility::Hidden
-                && self.store.records.child(id, &name).is_none()
+                && self.store.child(id, &name).is_none()
                 && let Ok(cookie) = self.store.tree.readdir_cookie_of(writing.node)
             {
                 // Several writers may be creating the same name, which is listed only once.

@@ -80,7 +80,7 @@ impl RequestScheduler {
         dir: NodeId,
         name: &[u8],
     ) -> Vec<Arc<PendingWrite>> {
-        let below = self.shared.writes.has_staged().then(|| self.store.records.child(dir, name)).flatten();
+        let below = self.shared.writes.has_staged().then(|| self.store.child(dir, name)).flatten();
         [
             self.closing_writes_at_name(who, dir, Some(name)),
             below.map(|id| self.closing_writes_at_name(who, id, None)).unwrap_or_default(),

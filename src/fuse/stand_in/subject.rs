@@ -38,7 +38,7 @@ impl StandInRequestFilter {
 
     fn classify_inode(&self, ino: INodeNo) -> RequestTargetKind {
         let is_directory = match self.shared.inodes.classify_number(ino) {
-            NodeOrVirtualInode::Node(id) => self.store.records.is_directory(id),
+            NodeOrVirtualInode::Node(id) => self.store.node(id).is_directory,
             NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => true,
             NodeOrVirtualInode::Virtual(v) if v.is_control() => return RequestTargetKind::ControlFile,
             NodeOrVirtualInode::Virtual(v) if v.needs_ledger() => return RequestTargetKind::LedgerFile,
@@ -48,12 +48,12 @@ impl StandInRequestFilter {
     }
 
     fn classify_name(&self, name: &ParentInodeAndName) -> RequestTargetKind {
-        let child = self.store.records.child(self.shared.inodes.node_or_invalid_id(name.parent), &name.name);
+        let child = self.store.child(self.shared.inodes.node_or_invalid_id(name.parent), &name.name);
         match child {
             Some(id) => {
-                let tenant = self.store.records.tenant_epoch_of(id);
+                let tenant = self.store.tenant_epoch_of(id);
                 classify_existing_node(
-                    self.store.records.is_directory(id),
+                    self.store.node(id).is_directory,
                     tenant.is_ok_and(|it| self.never_evicts(&it.tenant)),
                 )
             }
@@ -102,7 +102,7 @@ impl StandInRequestFilter {
         let ino = self.shared.inodes.inherited().parent_of_missing_open_file(ino.0).map_or(ino, INodeNo);
         match self.shared.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(ROOT) => None,
-            NodeOrVirtualInode::Node(id) => Some(self.store.records.tenant_epoch_of(id).ok()?.tenant.clone()),
+            NodeOrVirtualInode::Node(id) => Some(self.store.tenant_epoch_of(id).ok()?.tenant.clone()),
             NodeOrVirtualInode::Virtual(v) => self.access.tenant_of_virtual_inode(v).ok()?,
         }
     }

@@ -106,7 +106,7 @@ impl StandInRequestFilter {
     fn note_missed_tenant(&self, who: Caller, about: RequestTarget<'_>) -> Result<()> {
         let RequestTarget::Name(name) = about else { return Ok(()) };
         let is_missed = self.shared.inodes.node(name.parent).is_ok_and(|dir| dir == ROOT)
-            && self.store.records.child(ROOT, &name.name).is_none()
+            && self.store.child(ROOT, &name.name).is_none()
             && !self.shared.inodes.is_reserved_name(ROOT, &name.name);
         let Some(tenant) = Tenant::new(&name.name).ok().filter(|_| is_missed) else { return Ok(()) };
         match calling_thread::path_walk(who.tid).purpose {
@@ -151,7 +151,7 @@ impl StandInRequestFilter {
         if let Err(e) = self.store.stand_in.copy_small_file_from_real_store(dir, &name.name) {
             log::debug!("cannot give the stand-in a small file of the store: {e}");
         }
-        self.store.records.child(dir, &name.name).is_some()
+        self.store.child(dir, &name.name).is_some()
     }
 
     /// What a miss tells the caller. If its path is unknown, that may be about anything below the name.

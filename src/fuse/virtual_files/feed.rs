@@ -177,9 +177,7 @@ impl VirtualFiles {
         let directories = eviction.directories.iter().map(|&(id, attr)| {
             let mut attr = self.view.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
             let acl = self.access.access_acl(daemon, id);
-            if acl.is_err()
-                || self.store.disk.has_acls() && !self.store.tree.is_visible_or_staged_in_directory(id)
-            {
+            if acl.is_err() || self.store.disk.has_acls() && !self.store.node(id).is_named {
                 // An ACL that cannot be read may have excluded anybody but the owner.
                 attr.perm &= 0o700;
             }

@@ -247,9 +247,7 @@ impl VirtualFiles {
 
     /// The facts about this mount for the status. Only the unlinked bytes of the tenants of `audience` are counted.
     pub(super) fn mount_facts(&self, audience: &Audience) -> MountFacts {
-        let unlinked = |tenant| {
-            self.shared.opens.bytes_of_open_unlinked_files(&self.store.survivors, &self.store.records, tenant)
-        };
+        let unlinked = |tenant| self.shared.opens.bytes_of_open_unlinked_files(&self.store.survivors, tenant);
         MountFacts {
             passthrough: self.shared.opens.is_passthrough_enabled(),
             unlinked_bytes: match audience {

@@ -4,6 +4,7 @@ pub(crate) mod counting;
 pub(crate) mod disk;
 pub(crate) mod epoch;
 pub(crate) mod index;
+pub(crate) mod nodes;
 pub(crate) mod open_writes;
 pub(crate) mod policy;
 pub(crate) mod report;

@@ -265,7 +265,7 @@ impl ImportJob<'_> {
     /// Returns the node of the store's value for `key`. A directory at that path does not count.
     fn existing_value(&self, tenant: &Tenant, key: &Key) -> Result<Option<NodeId>> {
         match self.store.records.find_key(tenant, key) {
-            Ok(found) => Ok(found.filter(|id| !self.store.records.is_directory(*id))),
+            Ok(found) => Ok(found.filter(|id| !self.store.node(*id).is_directory)),
             Err(e) if e.kind() == Kind::UnknownTenant => Ok(None),
             Err(e) => Err(e),
         }
@@ -294,7 +294,7 @@ impl ImportJob<'_> {
         }
         self.store.quotas.check_below_watermarks(None, all).map_err(add_no_space_advice)?;
         for (tenant, usage) in tenants {
-            if let Ok(tenant_epoch) = self.store.records.tenant_epoch(&tenant) {
+            if let Ok(tenant_epoch) = self.store.tenant_epoch(&tenant) {
                 self.store
                     .quotas
                     .check_below_watermarks(Some(&tenant_epoch), usage)
@@ -311,7 +311,7 @@ impl ImportJob<'_> {
         let mut seen = BTreeSet::new();
         for row in rows {
             let (tenant, _) = self.tenant_and_key_of(row)?;
-            if seen.insert(tenant.clone()) && self.store.records.tenant_epoch(&tenant).is_err() {
+            if seen.insert(tenant.clone()) && self.store.tenant_epoch(&tenant).is_err() {
                 step!("import.tenant");
                 let made = self.store.tenants.make_tenant(tenant.as_str().as_bytes(), mode, uid, gid);
                 made.map_err(|e| e.context(format!("cannot create the tenant {tenant}")))?;
@@ -357,7 +357,7 @@ impl ImportJob<'_> {
     }
 
     fn add_parent_directories(&self, tenant: &Tenant, key: &Key) -> Result<()> {
-        let tenant_epoch = self.store.records.tenant_epoch(tenant)?;
+        let tenant_epoch = self.store.tenant_epoch(tenant)?;
         if !add_parent_directories_to_index(&mut self.store.index.lock(), tenant_epoch.number, key)? {
             // An imported key needs a directory at a path where the store already has a value. The index keeps the
             // value there, whereas a scan would give the path to the directory. So make the next start scan instead of
@@ -390,7 +390,7 @@ impl ImportJob<'_> {
         if let Some(seconds) = self.ttl_if_already_expired(&tenant, row) {
             return self.report_issue(row, ImportIssue::Expired { seconds });
         }
-        let tenant_epoch = self.store.records.tenant_epoch(&tenant)?;
+        let tenant_epoch = self.store.tenant_epoch(&tenant)?;
         let more =
             Usage { bytes: estimate_allocated_bytes(found.value.bytes), keys: u64::from(existing.is_none()) };
         self.store.quotas.check_below_watermarks(Some(&tenant_epoch), more).map_err(add_no_space_advice)?;
@@ -420,7 +420,7 @@ impl ImportJob<'_> {
         let Some(locked) = self.store.records.lock_key(id)? else { return Ok(None) };
         let place = &locked.place;
         let opened = self.store.records.open_record_or_drop_key(&locked)?;
-        let pinned = self.store.records.is_pinned(id);
+        let pinned = self.store.node(id).is_pinned;
         Ok(opened.map(|(file, _)| ExistingStoreValue { file, kind: place.kind, pinned }))
     }
 

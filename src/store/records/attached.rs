@@ -25,7 +25,7 @@ impl Records {
     }
 
     /// Returns whether a linked value is served from the attached legacy directory, and not from a record of the store.
-    pub(crate) fn is_attached(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn is_attached(&self, id: NodeId) -> bool {
         self.attached_legacy_dir().is_some() && self.base.index.lock().is_attached(id)
     }
 

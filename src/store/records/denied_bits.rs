@@ -33,7 +33,7 @@ impl Records {
         if bits & !known()? == 0 {
             return Ok(());
         }
-        let tenant_epoch = self.tenant_epoch_of(id)?;
+        let tenant_epoch = self.base.tenant_epoch_of(id)?;
         // Another thread may write other bits meanwhile, so write until the disk has all that the index has.
         let mut written = 0;
         loop {

@@ -1,17 +1,17 @@
-//! Queries of the index: from a name or a key to its node, and from a node to its record's path.
+//! Leads from a key to its node, and from a node to its record's path and its key's lock.
 
 use std::sync::Arc;
 
 use super::Records;
 use super::key_locks::KeyGuard;
 use crate::error::{Error, Kind, Result};
-use crate::key::{Key, MAX_KEY_BYTES, RecordKind, Tenant};
+use crate::key::{Key, MAX_KEY_BYTES, Tenant};
 use crate::os;
 use crate::os::OpenFor;
-use crate::scope::Scope;
+
 use crate::store::base::disk::record_file::RecordPath;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
-use crate::store::base::index::{Index, NOWHERE, NodeId, ROOT};
+use crate::store::base::index::{Index, NOWHERE, NodeId};
 
 /// A linked node whose key is locked: neither its name nor its record moves until this is dropped.
 pub(in crate::store) struct LockedKey<'a> {
@@ -53,40 +53,6 @@ impl Records {
         Ok((tenant_epoch, place))
     }
 
-    /// Finds the entry `name` of a directory, unless a removal hides it. Does not increase the node's reference
-    /// count.
-    pub(crate) fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
-        let index = self.base.index.lock();
-        index.child(parent, name).filter(|id| !index.is_hidden_by_removal(*id))
-    }
-
-    /// A node's parent directory and name; for an unlinked node, the last ones that it had.
-    pub(crate) fn last_parent_and_name(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
-        let index = self.base.index.lock();
-        let node = index.get(id)?;
-        Ok((index.parent_of(node), node.name.clone()))
-    }
-
-    /// Returns whether a node, linked or not, is a directory.
-    pub(crate) fn is_directory(&self, id: NodeId) -> bool {
-        self.base.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::Directory)
-    }
-
-    pub(crate) fn is_regular_file(&self, id: NodeId) -> bool {
-        self.base.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::File)
-    }
-
-    /// Returns whether a node is the top directory of a tenant.
-    pub(crate) fn is_tenant_dir(&self, id: NodeId) -> bool {
-        let index = self.base.index.lock();
-        index.get(id).is_ok() && index.is_tenant_dir(id.slot())
-    }
-
-    /// Returns whether a node is a directory without a record.
-    pub(crate) fn is_directory_without_record(&self, id: NodeId) -> bool {
-        self.base.index.lock().dir(id).is_ok_and(|dir| !dir.recorded)
-    }
-
     /// Fails if `name` in `parent` would make a key that is too long for a record.
     pub(in crate::store) fn refuse_long_key(&self, index: &Index, parent: NodeId, name: &[u8]) -> Result<()> {
         let bytes = index.key_bytes(parent.slot(), name);
@@ -97,20 +63,6 @@ impl Records {
         let why =
             if longest < MAX_KEY_BYTES { ", the most that the store's filesystem has room for" } else { "" };
         Err(Error::new(Kind::NameTooLong, format!("a key of {bytes} bytes is longer than {longest}{why}")))
-    }
-
-    pub(in crate::store) fn tenant_epochs_in(&self, scope: &Scope) -> Vec<Arc<TenantEpoch>> {
-        if let Scope::Tenant(tenant) = scope {
-            return self.tenant_epoch(tenant).into_iter().collect();
-        }
-        self.base
-            .index
-            .lock()
-            .tenants()
-            .iter()
-            .filter(|t| t.live)
-            .map(|t| Arc::clone(&t.tenant_epoch))
-            .collect()
     }
 
     /// Returns whether the record at `place` was synced by a program, so that a power loss must leave its key a value.
@@ -133,19 +85,9 @@ impl Records {
         index.is_never_evicted(id) || index.is_pinned_for_ever(id) || index.retained_until(id).is_some()
     }
 
-    /// Returns whether a node's tenant is atomic and never evicts, so that a close must make its value durable.
-    pub(crate) fn keeps_closed_values(&self, id: NodeId) -> bool {
-        self.base.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.never_evicts() && !tenant.is_plain())
-    }
-
-    /// Returns whether a linked node is pinned against eviction with no deadline.
-    pub(crate) fn is_pinned(&self, id: NodeId) -> bool {
-        self.base.index.lock().is_pinned_for_ever(id)
-    }
-
     /// Finds the node of a key: a value, or the directory with that path.
     pub(in crate::store) fn find_key(&self, tenant: &Tenant, key: &Key) -> Result<Option<NodeId>> {
-        let tenant_epoch = self.tenant_epoch(tenant)?;
+        let tenant_epoch = self.base.tenant_epoch(tenant)?;
         let index = self.base.index.lock();
         let entry = index.tenant(tenant_epoch.number);
         let pathless = index.entry(entry.pathless.slot(), key.as_bytes());
@@ -162,20 +104,6 @@ impl Records {
         found.into_iter().flatten().find(is_it).unwrap_or(NOWHERE)
     }
 
-    /// The current epoch of a tenant. Fails if there is no such tenant.
-    pub(crate) fn tenant_epoch(&self, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
-        let index = self.base.index.lock();
-        let node = index.child(ROOT, tenant.as_str().as_bytes());
-        let node = node.ok_or_else(|| unknown_tenant_error(tenant))?;
-        Ok(Arc::clone(&index.tenant_of(node)?.tenant_epoch))
-    }
-
-    /// The current epoch of the tenant that a node belongs to.
-    pub(crate) fn tenant_epoch_of(&self, id: NodeId) -> Result<Arc<TenantEpoch>> {
-        let index = self.base.index.lock();
-        Ok(Arc::clone(&index.tenant_of(id)?.tenant_epoch))
-    }
-
     /// Removes a node from its directory in the index, because its record is gone. Also tells the mount to
     /// invalidate the kernel's cached entry.
     pub(in crate::store) fn unlink_node_of_missing_record(&self, id: NodeId) {
@@ -187,17 +115,4 @@ impl Records {
         drop(index);
         self.base.events.send_entry_gone(parent, &name, id);
     }
-
-    /// The tenants that exist.
-    pub(crate) fn tenant_names(&self) -> std::collections::BTreeSet<Tenant> {
-        self.tenant_epochs_in(&Scope::Global).iter().map(|tenant_epoch| tenant_epoch.tenant.clone()).collect()
-    }
-}
-
-/// The error for a tenant that does not exist.
-pub fn unknown_tenant_error(tenant: &Tenant) -> Error {
-    let why = format!(
-        "there is no tenant {tenant} (the directories at the root of the mount are the tenants, and mkdir makes one)"
-    );
-    Error::new(Kind::UnknownTenant, why)
 }

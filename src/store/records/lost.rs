@@ -16,7 +16,7 @@ impl Records {
     /// Deletes a value if a write error may have damaged it. The caller must not hold the key's lock.
     pub(in crate::store) fn drop_if_damaged_by_write_error(&self, id: NodeId) -> Result<()> {
         require_blocking_allowed("deleting a damaged value")?;
-        let Ok(tenant_epoch) = self.tenant_epoch_of(id) else { return Ok(()) };
+        let Ok(tenant_epoch) = self.base.tenant_epoch_of(id) else { return Ok(()) };
         let is_gone = |index: &Index| index.linked(id).is_err() || index.is_hidden_by_removal(id);
         let _lease = match tenant_epoch.fence.enter(tenant_epoch.epoch) {
             // A removal deletes the value anyway.

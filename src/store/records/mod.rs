@@ -8,7 +8,7 @@ pub(super) mod denied_bits;
 mod directories;
 mod handles;
 pub(super) mod key_locks;
-mod lending;
+pub(super) mod lending;
 mod loans;
 pub(super) mod lookup;
 pub(super) mod lost;

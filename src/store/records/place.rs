@@ -238,7 +238,7 @@ impl Records {
         parent: NodeId,
     ) {
         if let Some(old) = replaced
-            && let Ok((at, name)) = self.last_parent_and_name(old)
+            && let Ok((at, name)) = self.base.last_parent_and_name(old)
             && at != parent
         {
             self.base.events.send_entry_gone(at, &name, old);

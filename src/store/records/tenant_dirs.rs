@@ -37,7 +37,7 @@ impl Records {
 
     /// Recreates the directories of idle tenants that a cleaner has deleted, since they have the tenants' settings.
     pub(in crate::store) fn ensure_all_tenant_dirs(&self) {
-        for tenant in self.tenant_epochs_in(&Scope::Global) {
+        for tenant in self.base.tenant_epochs_in(&Scope::Global) {
             // A removal makes the directory itself, and the lease keeps out an rmdir of the tenant.
             let Ok(_lease) = tenant.fence.enter(tenant.epoch) else { continue };
             if let Err(e) = self.ensure_tenant_dir(&tenant) {

@@ -42,7 +42,7 @@ impl Remover {
     /// Deletes the values of a removal's scope from the attached legacy directory. Safe to repeat.
     pub(super) fn delete_legacy_values_of_scope(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
         let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
-        for tenant_epoch in self.records.tenant_epochs_in(scope) {
+        for tenant_epoch in self.base.tenant_epochs_in(scope) {
             let _shadows = self.base.index.lock().hide_shadows(tenant_epoch.number);
         }
         let visit = |entry| {

@@ -64,10 +64,7 @@ impl Remover {
     fn tenants_in_use(&self) -> Result<BTreeSet<Tenant>> {
         let mut tenants = tenants_in(self.base.disk.tenants_dir())?;
         tenants.extend(
-            self.records
-                .tenant_epochs_in(&Scope::Global)
-                .iter()
-                .map(|tenant_epoch| tenant_epoch.tenant.clone()),
+            self.base.tenant_epochs_in(&Scope::Global).iter().map(|tenant_epoch| tenant_epoch.tenant.clone()),
         );
         tenants.extend(self.closed_scopes().iter().filter_map(|(scope, _)| scope.tenant().cloned()));
         Ok(tenants)

@@ -170,7 +170,7 @@ fn a_put_outlasts_an_earlier_one_that_fails() {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     let bench = of_size(100);
-    let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
+    let tenant_epoch = bench.tenant_epoch(&Tenant::default_tenant()).unwrap();
     let needs = crate::store::space::quotas::reservation::SpaceRequest {
         bytes: 60 * KIB,
         key: true,

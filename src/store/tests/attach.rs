@@ -185,7 +185,7 @@ fn changes_in_place_copy_the_value_up_first() {
             sound_with(&bench, &files(dir.path()));
             bench.reopen();
         }
-        assert_eq!(bench.records.is_pinned(id_of(&bench, "a", b"one")), what == "pin");
+        assert_eq!(bench.node(id_of(&bench, "a", b"one")).is_pinned, what == "pin");
     }
 }
 

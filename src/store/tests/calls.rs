@@ -36,24 +36,22 @@ const OPERATIONS: [Operation; 25] = [
     ("exchange directories", |s| rename(s, b"implied", b"empty", RenameHow::Exchange)),
     ("exchange a value and a directory", |s| rename(s, b"k", b"implied", RenameHow::Exchange)),
     ("edit", |s| {
-        let id = s.records.child(default_dir(s), b"k").unwrap();
+        let id = s.child(default_dir(s), b"k").unwrap();
         let (file, attr) = s.begin_changing_edit(id)?.unwrap();
         std::os::unix::fs::FileExt::write_all_at(&*file, b"more", attr.size_bytes).unwrap();
         s.editor.end_edit(id, &file)
     }),
-    ("truncate", |s| s.editor.truncate(s.records.child(default_dir(s), b"k").unwrap(), 3)),
-    ("change the mode", |s| s.attributes.set_attr(s.records.child(default_dir(s), b"k").unwrap(), &PRIVATE)),
+    ("truncate", |s| s.editor.truncate(s.child(default_dir(s), b"k").unwrap(), 3)),
+    ("change the mode", |s| s.attributes.set_attr(s.child(default_dir(s), b"k").unwrap(), &PRIVATE)),
     ("change the mode of a directory without a record", |s| {
-        s.attributes.set_attr(s.records.child(default_dir(s), b"implied").unwrap(), &PRIVATE)
+        s.attributes.set_attr(s.child(default_dir(s), b"implied").unwrap(), &PRIVATE)
     }),
-    ("pin", |s| s.attributes.set_pinned(s.records.child(default_dir(s), b"k").unwrap(), true)),
+    ("pin", |s| s.attributes.set_pinned(s.child(default_dir(s), b"k").unwrap(), true)),
     ("make a tenant", |s| s.make_own_tenant(b"new", 0o755).map(drop)),
     ("remove a tenant", |s| s.tenants.remove_tenant(b"nobody")),
-    ("look", |s| s.tree.attr(s.records.child(default_dir(s), b"k").unwrap()).map(drop)),
+    ("look", |s| s.tree.attr(s.child(default_dir(s), b"k").unwrap()).map(drop)),
     ("open", |s| {
-        s.reader
-            .open_value(s.records.child(default_dir(s), b"k").unwrap(), None, ReadFrom::PageCache)
-            .map(drop)
+        s.reader.open_value(s.child(default_dir(s), b"k").unwrap(), None, ReadFrom::PageCache).map(drop)
     }),
 ];
 
@@ -80,7 +78,7 @@ fn rename(store: &Arc<Store>, from: &[u8], to: &[u8], how: RenameHow) -> Result<
 fn place(store: &Store, key: &[u8]) -> (NodeId, Vec<u8>) {
     let mut parts: Vec<&[u8]> = key.split(|b| *b == b'/').collect();
     let name = parts.pop().unwrap().to_vec();
-    let below = |dir, part: &&[u8]| store.records.child(dir, part).unwrap();
+    let below = |dir, part: &&[u8]| store.child(dir, part).unwrap();
     (parts.iter().fold(default_dir(store), below), name)
 }
 

@@ -305,7 +305,7 @@ fn a_removal_that_came_after_the_stop_costs_no_scan() {
     assert_eq!((of(&store, "a").len(), scanned(&store)), (0, 0));
     assert_eq!((tree(&store), store.tree.check_index_consistency()), (others, vec![]));
     assert_eq!(store.index.lock().usage(), usage);
-    let retained = store.records.child(default_dir(&store), b"retained").unwrap();
+    let retained = store.child(default_dir(&store), b"retained").unwrap();
     assert!(store.lifetimes.retention_seconds_left(retained).is_some());
     assert_eq!(status_of(&store, "a").1, "removing");
     let before = state(&store);
@@ -326,10 +326,9 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
         match stage {
             "accepted" => {}
             "hidden" => {
-                _ = bench.remover.drop_tenant_keys_from_index(
-                    &bench.records.tenant_epoch(&tenant("a")).unwrap(),
-                    &mut Vec::new(),
-                )
+                _ = bench
+                    .remover
+                    .drop_tenant_keys_from_index(&bench.tenant_epoch(&tenant("a")).unwrap(), &mut Vec::new())
             }
             _ => bench.remover.remove(&removal).unwrap(),
         }

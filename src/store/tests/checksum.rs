@@ -266,9 +266,9 @@ fn one_crash_causes_one_scan() {
         assert!(bench.run_state.is_from_checkpoint());
         assert!(bench.run_state.was_last_stop_unclean(), "an older release, which scans, must verify too");
         let is_unverified = |name: &str| {
-            bench.reader.needs_verification_before_use(
-                bench.records.child(default_dir(&bench), name.as_bytes()).unwrap(),
-            )
+            bench
+                .reader
+                .needs_verification_before_use(bench.child(default_dir(&bench), name.as_bytes()).unwrap())
         };
         assert_eq!(["read", "new", "bad"].map(is_unverified), [false, false, true]);
     }

@@ -10,10 +10,9 @@ fn write_under_quota(store: &Store, name: &str, most_kib: u64) -> Result<()> {
         true => Err(Error::os("cannot write", rustix::io::Errno::DQUOT)),
         false => Ok(()),
     };
-    store.allocator.run_with_eviction_on_filesystem_quota(
-        store.records.tenant_epoch(&tenant(name)).unwrap().number,
-        write,
-    )
+    store
+        .allocator
+        .run_with_eviction_on_filesystem_quota(store.tenant_epoch(&tenant(name)).unwrap().number, write)
 }
 
 fn fill(store: &Arc<Store>, dir: NodeId, keys: std::ops::Range<u32>) {

@@ -12,6 +12,7 @@ use crate::os::{self, XattrMode};
 #[cfg(feature = "failpoints")]
 use crate::store::Writer;
 use crate::store::space::allocator::growth::Allocation;
+use crate::store::space::allocator::growth::Written;
 
 fn range(offset: u64, length: u64) -> Allocation {
     Allocation { mode: 0, offset, length }
@@ -22,7 +23,7 @@ fn allocated(file: &std::fs::File) -> u64 {
 }
 
 fn child(bench: &Bench, name: &[u8]) -> NodeId {
-    bench.records.child(default_dir(bench), name).unwrap()
+    bench.child(default_dir(bench), name).unwrap()
 }
 
 /// An allocation is refused in advance if, together with all files being written, it would exceed the quota.
@@ -34,25 +35,27 @@ fn allocations_are_judged_by_all_that_is_written() {
     let begin = |name| stage(&bench, default_dir(&bench), name, b"").unwrap();
     let first = begin(b"a");
     let second = begin(b"b");
-    bench.writer.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
-    let refused =
-        bench.writer.allocate(second.node(), second.file(), false, range(0, 600 * KIB)).unwrap_err();
+    bench.writer.allocate(first.node(), first.file(), Written::Staged, range(0, 600 * KIB)).unwrap();
+    let refused = bench
+        .writer
+        .allocate(second.node(), second.file(), Written::Staged, range(0, 600 * KIB))
+        .unwrap_err();
     assert_eq!((refused.kind(), allocated(second.file())), (Kind::NoSpace, 0));
-    bench.writer.allocate(second.node(), second.file(), false, range(0, 300 * KIB)).unwrap();
+    bench.writer.allocate(second.node(), second.file(), Written::Staged, range(0, 300 * KIB)).unwrap();
     // Allocating a range again needs no space. A range far beyond the end needs only its own size, not the hole before
     // it.
-    bench.writer.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
-    bench.writer.allocate(first.node(), first.file(), false, range(100 * KIB, 100 * KIB)).unwrap();
-    bench.writer.allocate(second.node(), second.file(), false, range(1 << 40, 4 * KIB)).unwrap();
+    bench.writer.allocate(first.node(), first.file(), Written::Staged, range(0, 600 * KIB)).unwrap();
+    bench.writer.allocate(first.node(), first.file(), Written::Staged, range(100 * KIB, 100 * KIB)).unwrap();
+    bench.writer.allocate(second.node(), second.file(), Written::Staged, range(1 << 40, 4 * KIB)).unwrap();
     // A key edited in place shares the quota with the staged files.
     let (file, _) = bench.begin_changing_edit(child(&bench, b"k")).unwrap().unwrap();
     let edited = child(&bench, b"k");
     assert_eq!(
-        bench.writer.allocate(edited, &file, true, range(0, 200 * KIB)).unwrap_err().kind(),
+        bench.writer.allocate(edited, &file, Written::InPlace, range(0, 200 * KIB)).unwrap_err().kind(),
         Kind::NoSpace
     );
     drop(first);
-    bench.writer.allocate(edited, &file, true, range(0, 200 * KIB)).unwrap();
+    bench.writer.allocate(edited, &file, Written::InPlace, range(0, 200 * KIB)).unwrap();
     bench.editor.end_edit(child(&bench, b"k"), &file).unwrap();
     drop(second);
     assert_eq!(names(&bench), ["k"]);
@@ -127,7 +130,7 @@ fn what_is_open_without_a_name_counts_as_being_written() {
 #[test]
 fn a_deleted_value_counts_only_until_its_close_in_a_store_that_has_lent() {
     let bench = of_size(256);
-    bench.records.save_descriptors_passed_flag().unwrap();
+    bench.reader.save_descriptors_passed_flag().unwrap();
     deleted_values_count_until_their_close(&bench);
 }
 
@@ -244,7 +247,7 @@ fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
     let mut lost = 0;
     for round in 0..4 {
         for name in [b"a", b"b", b"c"] {
-            let Some(node) = bench.records.child(default_dir(&bench), name) else { continue };
+            let Some(node) = bench.child(default_dir(&bench), name) else { continue };
             let (file, _) = bench.begin_changing_edit(node).unwrap().unwrap();
             os::truncate(&*file, (round + 2) * 64 * KIB).unwrap();
             file.write_all_at(&VALUE, (round + 1) * 64 * KIB).unwrap();

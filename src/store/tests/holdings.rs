@@ -16,7 +16,7 @@ fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
     let _open = bench.tree.count_as_open(node);
     bench.namespace.unlink(default_dir(&bench), b"deleted").unwrap();
     bench.set_tenant_quota(&Tenant::default_tenant(), Some(128 * KIB)).unwrap();
-    let tenant = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap().number;
+    let tenant = bench.tenant_epoch(&Tenant::default_tenant()).unwrap().number;
     let shortage = OpenFileSpaceShortage::AboveQuota;
     for (bytes, expected) in [
         (128 * KIB, FileGrowthVerdict::Proceed),
@@ -41,7 +41,7 @@ fn a_writer_pays_for_a_reserve_unless_eviction_can_make_the_room() {
     let bench = of_size(8192);
     bench.namespace.make_dir(ROOT, b"guarded", owner()).unwrap();
     bench.set_tenant_reserve(&tenant("guarded"), Some(64 * KIB)).unwrap();
-    let writer = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap().number;
+    let writer = bench.tenant_epoch(&Tenant::default_tenant()).unwrap().number;
     let written = BytesByTenant::from([(writer, 1024 * KIB)]);
     let space = os::FsSpace {
         total_bytes: 8192 * KIB,

@@ -88,7 +88,7 @@ fn what_is_synced_by_itself_or_has_a_checksum_is_kept() {
     }
     let mut bench = bench(StoreSettings::default());
     put(&bench, b"k", b"value").unwrap();
-    let id = bench.records.child(default_dir(&bench), b"k").unwrap();
+    let id = bench.child(default_dir(&bench), b"k").unwrap();
     let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     // Sync the published value alone, as fsync(2) does.
     bench.attributes.sync_value(id, &file, SyncScope::All).unwrap();

@@ -162,7 +162,7 @@ fn a_key_with_another_content_is_kept_until_replaced() {
         assert_eq!(get(&bench, k).unwrap(), b"theirs");
     }
     let id = bench.records.find_key(&tenant("default"), &key(b"other")).unwrap().unwrap();
-    assert!(bench.records.is_pinned(id));
+    assert!(bench.node(id).is_pinned);
     bench.sound();
 }
 

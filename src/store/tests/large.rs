@@ -160,7 +160,7 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
     large.assert_short("pinned keys");
     keys.iter().for_each(|id| bench.index.lock().set_pinned(*id, false).unwrap());
 
-    let tenant_epoch = bench.records.tenant_epoch(&tenant("large")).unwrap();
+    let tenant_epoch = bench.tenant_epoch(&tenant("large")).unwrap();
     tenant_epoch.fence.close(Epoch(1));
     assert_eq!(
         (large.victim(None), large.victim(Some(tenant_epoch.number))),

@@ -244,7 +244,7 @@ fn assert_sound_with(store: &Store, legacy_bytes: u64) {
 /// records are the tenant's without opening any.
 #[track_caller]
 fn assert_known(store: &Store) {
-    for tenant_epoch in store.records.tenant_epochs_in(&Scope::Global) {
+    for tenant_epoch in store.tenant_epochs_in(&Scope::Global) {
         let levels = |entries: Vec<os::DirEntry>| entries.into_iter().map(|e| e.name);
         for upper in levels(tenant_epoch.dir.entries().unwrap()) {
             let dir = tenant_epoch.dir.open_dir_if_any(&upper).unwrap().unwrap();
@@ -392,7 +392,7 @@ fn descend(
             }
             RecordKind::Symlink => Content::Link(store.reader.read_link(entry.node).unwrap()),
             RecordKind::File => match read(store, entry.node) {
-                Some(bytes) => Content::Value { bytes, pinned: store.records.is_pinned(entry.node) },
+                Some(bytes) => Content::Value { bytes, pinned: store.node(entry.node).is_pinned },
                 None => continue,
             },
         };

@@ -69,8 +69,7 @@ fn a_clean_stop_keeps_the_handles_and_a_copy_has_none_of_them() {
     }
     let mut bench = Bench::new(StoreSettings::default());
     put(&bench, b"a", b"one").unwrap();
-    let found =
-        |bench: &Bench| by_handle(bench, bench.records.child(default_dir(bench), b"a").unwrap()).unwrap();
+    let found = |bench: &Bench| by_handle(bench, bench.child(default_dir(bench), b"a").unwrap()).unwrap();
     bench.close_and_reopen();
     assert_eq!(found(&bench).unwrap(), b"one");
     bench.close().unwrap();

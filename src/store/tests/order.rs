@@ -148,7 +148,7 @@ fn a_replaced_value_leaves_its_frequency_to_the_next() {
         let [(_, heat)] = order(&bench)[..] else { panic!("one key") };
         assert_eq!(heat & 31, expected);
     }
-    let id = bench.records.child(default_dir(&bench), b"k").unwrap();
+    let id = bench.child(default_dir(&bench), b"k").unwrap();
     bench.namespace.unlink(default_dir(&bench), b"k").unwrap();
     assert!(bench.index.lock().linked(id).is_err());
     put_renamed(&bench, b"k", b"value");

@@ -161,7 +161,7 @@ fn a_key_that_a_path_spells_is_one_node_by_either_name() {
     let dir = bench.namespace.make_dir(default_dir(&bench), b"d", owner()).unwrap();
     assert_eq!(place(&bench, b"d/k"), (dir, Box::from(&b"k"[..])));
     let id = put_key(&bench, b"d/k", b"v");
-    assert_eq!(bench.records.child(dir, b"k"), Some(id));
+    assert_eq!(bench.child(dir, b"k"), Some(id));
     let missing =
         bench.tree.parent_and_name_of_key(&Tenant::default_tenant(), &key(b"nowhere/k")).unwrap_err();
     assert_eq!(missing.kind(), Kind::NotFound);
@@ -176,12 +176,12 @@ fn a_key_that_a_path_spells_is_one_node_by_either_name() {
 fn a_key_whose_obstacle_goes_is_found_by_its_path_and_has_one_node() {
     let mut bench = imported(StoreSettings::default(), &[b"a", b"a/b"]);
     let top = default_dir(&bench);
-    let dir = bench.records.child(top, b"a").unwrap();
-    assert!(bench.records.is_directory(dir));
+    let dir = bench.child(top, b"a").unwrap();
+    assert!(bench.node(dir).is_directory);
     bench.namespace.unlink(dir, b"b").unwrap();
     bench.namespace.remove_dir(top, b"a").unwrap();
-    let old = bench.records.child(top, b"a").unwrap();
-    assert!(!bench.records.is_directory(old) && !bench.tree.is_entry_of(old, top));
+    let old = bench.child(top, b"a").unwrap();
+    assert!(!bench.node(old).is_directory && bench.node(old).parent != Some(top));
     assert_eq!(read(&bench, old).unwrap(), b"value of a");
     assert_eq!(bench.namespace.make_dir(top, b"a", owner()).unwrap_err().kind(), Kind::Exists);
     bench.sound();
@@ -224,7 +224,7 @@ fn unlinked_and_renamed_by_its_path_once_that_is_free() {
     let bench = imported(StoreSettings::default(), &[b"a", b"a/b", b"c", b"c/d"]);
     let top = default_dir(&bench);
     for (dir, below) in [(b"a", b"b"), (b"c", b"d")] {
-        let id = bench.records.child(top, dir).unwrap();
+        let id = bench.child(top, dir).unwrap();
         bench.namespace.unlink(id, below).unwrap();
         bench.namespace.remove_dir(top, dir).unwrap();
     }
@@ -266,7 +266,7 @@ fn pins_and_eviction_reach_them() {
     craft(&bench, b"a//pinned", b"stays", RecordKind::File, true);
     bench.open();
     let find = |k: &[u8]| bench.records.find_key(&Tenant::default_tenant(), &key(k)).unwrap();
-    assert!(bench.records.is_pinned(find(b"a//pinned").unwrap()));
+    assert!(bench.node(find(b"a//pinned").unwrap()).is_pinned);
     bench.attributes.set_pinned(find(b"a//1").unwrap(), true).unwrap();
     let events = bench.events.subscribe();
     bench.evictor.evict_to_percent(0);

@@ -23,9 +23,9 @@ fn the_records_of_a_tenant_stay_known() {
     bench.namespace.rename((dir, b"k4"), (dir, b"moved"), RenameHow::NoReplace, None).unwrap();
     bench.namespace.rename((dir, b"k5"), (dir, b"k6"), RenameHow::Exchange, None).unwrap();
     bench.namespace.unlink(dir, b"k7").unwrap();
-    let sub = bench.records.child(dir, b"sub").unwrap();
+    let sub = bench.child(dir, b"sub").unwrap();
     bench.namespace.remove_dir(sub, b"empty").unwrap();
-    bench.editor.truncate(bench.records.child(dir, b"k8").unwrap(), 7).unwrap();
+    bench.editor.truncate(bench.child(dir, b"k8").unwrap(), 7).unwrap();
     assert!(bench.evictor.evict_keys_to_free_inodes(3, EvictionRequester::Keeper) > 0);
     assert_known(&bench);
     bench.close_and_reopen();
@@ -49,7 +49,7 @@ fn a_proof_is_remembered() {
     // Stop the background thread, which would verify the records too.
     bench.stop_periodic_threads();
     fill(&bench, "a");
-    let tenant_epoch = bench.records.tenant_epoch(&tenant("a")).unwrap();
+    let tenant_epoch = bench.tenant_epoch(&tenant("a")).unwrap();
     for path in records(&bench.root()) {
         let name = path.file_name().unwrap().as_encoded_bytes();
         let inode = path.symlink_metadata().unwrap().ino();
@@ -68,7 +68,7 @@ impl Looks<'_> {
     /// Walks the tenant `name` as a removal does to check that all files are the tenant's. Returns the numbers of records
     /// read, foreign files found, and shards listed.
     fn of(bench: &Bench, name: &str) -> (usize, usize, usize) {
-        let tenant_epoch = bench.records.tenant_epoch(&tenant(name)).unwrap();
+        let tenant_epoch = bench.tenant_epoch(&tenant(name)).unwrap();
         let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
         let walk = |dir: &Dir| {
             EpochDir { dir, tenant: &tenant_epoch.tenant, shards: tenant_epoch.shards, display_path: name }
@@ -160,7 +160,7 @@ fn a_proof_costs_no_more_for_more_keys() {
         }
         assert!(Looks::of(&bench, "a").2 > 0);
         rest(&mut bench, &|bench| {
-            bench.remover.refresh_ownership_checksums(&bench.records.tenant_epoch(&tenant("a")).unwrap())
+            bench.remover.refresh_ownership_checksums(&bench.tenant_epoch(&tenant("a")).unwrap())
         });
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }

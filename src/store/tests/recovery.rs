@@ -280,8 +280,8 @@ fn directories_that_are_taken_away_are_made_again() {
     }
     for name in ["d0", "d1"] {
         // The deleted values become misses when they are opened.
-        let below = bench.records.child(dir, name.as_bytes()).unwrap();
-        assert_eq!(read(&bench, bench.records.child(below, b"deep").unwrap()), None);
+        let below = bench.child(dir, name.as_bytes()).unwrap();
+        assert_eq!(read(&bench, bench.child(below, b"deep").unwrap()), None);
     }
     assert_eq!(
         std::os::unix::fs::PermissionsExt::mode(&top.metadata().unwrap().permissions()) & 0o777,
@@ -289,7 +289,7 @@ fn directories_that_are_taken_away_are_made_again() {
     );
     bench.reopen();
     let dir = bench.tree.tenant_node(&tenant("a")).unwrap();
-    assert_eq!(read(&bench, bench.records.child(dir, b"new").unwrap()).unwrap(), b"new");
+    assert_eq!(read(&bench, bench.child(dir, b"new").unwrap()).unwrap(), b"new");
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn a_directory_without_a_record_does_not_inherit_its_parents_times() {
     fs::remove_file(record_path(&bench.root(), "default", b"outer/inner", RecordKind::Directory)).unwrap();
     let start = os::Timespec::now();
     bench.open();
-    let outer = bench.records.child(default_dir(&bench), b"outer").unwrap();
-    let attr = bench.tree.attr(bench.records.child(outer, b"inner").unwrap()).unwrap().unwrap().attr;
+    let outer = bench.child(default_dir(&bench), b"outer").unwrap();
+    let attr = bench.tree.attr(bench.child(outer, b"inner").unwrap()).unwrap().unwrap().attr;
     assert!(attr.atime.min(attr.mtime).min(attr.ctime) >= start, "{attr:?}");
 }

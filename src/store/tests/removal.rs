@@ -254,14 +254,13 @@ fn who_waits_for_a_tenant_that_goes_is_told() {
 fn what_was_admitted_before_a_removal_is_stale() {
     let bench = Bench::new(StoreSettings::default());
     let dir = fill(&bench, "a");
-    let sub = bench.records.child(dir, b"sub").unwrap();
+    let sub = bench.child(dir, b"sub").unwrap();
     let mut staged = stage(&bench, dir, b"late", b"admitted before").unwrap();
     let mut moved = stage(&bench, dir, b"moved", b"admitted before").unwrap();
     let mut told = stage(&bench, dir, b"told", b"admitted before").unwrap();
     let mut deep = stage(&bench, sub, b"deep", b"admitted before").unwrap();
-    let (edited, _) =
-        bench.begin_changing_edit(bench.records.child(dir, b"value").unwrap()).unwrap().unwrap();
-    let id = bench.records.child(dir, b"value").unwrap();
+    let (edited, _) = bench.begin_changing_edit(bench.child(dir, b"value").unwrap()).unwrap().unwrap();
+    let id = bench.child(dir, b"value").unwrap();
     bench.tree.add_reference(id).unwrap();
     remove(&bench, &of_tenant("a", 1));
     assert_eq!(names_in(&bench.root().join("data/.staging")), [""; 0], "they are given up at once");
@@ -358,8 +357,8 @@ fn an_earlier_removal_does_not_open_a_scope_for_a_later_one() {
 fn a_removal_waits_until_its_nodes_are_forgotten() {
     let bench = Bench::new(StoreSettings::default());
     let dir = fill(&bench, "a");
-    let sub = bench.records.child(dir, b"sub").unwrap();
-    let value = bench.records.child(dir, b"value").unwrap();
+    let sub = bench.child(dir, b"sub").unwrap();
+    let value = bench.child(dir, b"value").unwrap();
     bench.tree.add_reference(sub).unwrap();
     bench.tree.add_reference(value).unwrap();
     let events = bench.events.subscribe();
@@ -684,7 +683,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
     let mut staged = stage(&bench, dirs[1], b"k", b"late").unwrap();
-    let open = bench.records.child(dirs[2], b"value").unwrap();
+    let open = bench.child(dirs[2], b"value").unwrap();
     bench.tree.add_reference(open).unwrap();
     bench.errors.note_error_about(
         crate::store::base::report::errors::ErrorSubject::Keys(tenant("gone")),
@@ -702,7 +701,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     );
     assert_eq!(bench.writer.publish(&mut staged, Writer::Closed).unwrap_err().kind(), Kind::Stale);
     drop(staged);
-    assert_eq!((entries(), bench.records.tenant_epoch_of(open).unwrap().tenant.as_str()), (2, "open"));
+    assert_eq!((entries(), bench.tenant_epoch_of(open).unwrap().tenant.as_str()), (2, "open"));
     bench.tree.release_references(open, 1);
     assert_eq!(entries(), 1);
     fill(&bench, "gone");
@@ -742,7 +741,7 @@ fn an_accepted_removal_stands_for_the_earlier_ones_of_its_scope_until_it_ends() 
 fn a_closed_fence_cancels_the_old_epoch_and_only_delays_the_next() {
     let bench = Bench::new(StoreSettings::default());
     bench.remover.remove(&of_tenant("default", 1)).unwrap();
-    let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
+    let tenant_epoch = bench.tenant_epoch(&Tenant::default_tenant()).unwrap();
     assert_eq!(tenant_epoch.fence.commit(Epoch(0)).unwrap_err().kind(), Kind::Stale);
     assert_eq!(tenant_epoch.fence.commit(Epoch(1)).unwrap_err().kind(), Kind::Busy);
 }

@@ -339,7 +339,7 @@ fn other_tenants_go_on_during_a_removal() {
         stall.came.recv().unwrap();
         put_in(&store, b, b"new", &[3; 9000]).expect(step);
         store.namespace.rename((b, b"new"), (b, b"renamed"), RenameHow::Replace, None).expect(step);
-        let id = store.records.child(b, b"renamed").unwrap();
+        let id = store.child(b, b"renamed").unwrap();
         assert_eq!(read(&store, id).unwrap(), [3; 9000], "{step}");
         store.namespace.unlink(b, b"link").expect(step);
         store.editor.truncate(id, 10).expect(step);
@@ -376,7 +376,7 @@ fn eviction_goes_on_during_another_tenants_stalled_removal() {
         put_in(&store, b, &[b'k', n], &[n; 65536]).unwrap();
     }
     assert!(store.counters.evicted_keys() >= 20, "{}", store.counters.evicted_keys());
-    assert_eq!(read(&store, store.records.child(b, &[b'k', 39]).unwrap()).unwrap(), [39; 65536]);
+    assert_eq!(read(&store, store.child(b, &[b'k', 39]).unwrap()).unwrap(), [39; 65536]);
     let a = status_of(&store, "a");
     assert_eq!((a.1, a.2, a.3), ("removing", a_before.2, a_before.3), "eviction took what is being removed");
     assert_eq!(store.tree.check_index_consistency(), [""; 0]);

@@ -35,16 +35,11 @@ fn rename(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Result<()> {
 }
 
 fn dir(store: &Store, name: &[u8]) -> NodeId {
-    store.records.child(default_dir(store), name).unwrap()
+    store.child(default_dir(store), name).unwrap()
 }
 
 fn is_settled(store: &Store) -> bool {
-    !store
-        .records
-        .tenant_epoch(&Tenant::default_tenant())
-        .unwrap()
-        .relocation
-        .has_unfinished_directory_rename()
+    !store.tenant_epoch(&Tenant::default_tenant()).unwrap().relocation.has_unfinished_directory_rename()
 }
 
 /// Extends `rig` with the value `value` and the directory `other`, which shares an entry name with `from`.
@@ -112,10 +107,7 @@ fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tre
         while !is_settled(&store) {
             store
                 .mover
-                .move_renamed_records(
-                    &store.records.tenant_epoch(&Tenant::default_tenant()).unwrap(),
-                    usize::MAX,
-                )
+                .move_renamed_records(&store.tenant_epoch(&Tenant::default_tenant()).unwrap(), usize::MAX)
                 .unwrap();
         }
         assert_eq!(tree(&store), found, "call {nth}");
@@ -157,7 +149,7 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         assert_eq!(tree(&bench), expected, "{steps}");
         let from = dir(&bench, b"from");
         let other = dir(&bench, b"other");
-        let id = bench.records.child(other, b"k").unwrap();
+        let id = bench.child(other, b"k").unwrap();
         assert_eq!(bench.tree.attr(id).unwrap().unwrap().attr.size_bytes, 5);
         let it = bench.tree.tenant_key_and_record_location(id).unwrap();
         let file = bench.root().join(it.shards.canonical_path(&it.tenant, it.epoch, it.digest));
@@ -195,7 +187,7 @@ fn a_stat_keeps_the_charge_for_a_copy_that_a_rename_has_left() {
     bench.stop_periodic_threads();
     fail::cfg("rename.follow", "return").unwrap();
     rename(&bench, b"from", b"to").unwrap();
-    let id = bench.records.child(dir(&bench, b"to"), b"k").unwrap();
+    let id = bench.child(dir(&bench, b"to"), b"k").unwrap();
     let (tenant_epoch, place) = bench.records.tenant_epoch_and_record_path(id).unwrap();
     let counted = || bench.index.lock().counted_bytes(id);
     let own_bytes = counted();
@@ -216,7 +208,7 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
     rename(&bench, b"from", b"to").unwrap();
     assert_eq!(tree(&bench), expected);
     let to = dir(&bench, b"to");
-    let id = bench.records.child(to, b"k").unwrap();
+    let id = bench.child(to, b"k").unwrap();
     bench.attributes.set_pinned(id, true).unwrap();
     bench.editor.truncate(id, 2).unwrap();
     bench.namespace.unlink(to, b"link").unwrap();
@@ -300,7 +292,7 @@ fn clear(store: &Store) {
 }
 
 fn noted(store: &Store) -> Option<Vec<u8>> {
-    let tenant_epoch = store.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
+    let tenant_epoch = store.tenant_epoch(&Tenant::default_tenant()).unwrap();
     tenant_epoch.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES)).unwrap()
 }
 
@@ -308,7 +300,7 @@ fn noted(store: &Store) -> Option<Vec<u8>> {
 /// epoch.
 fn note_without_epoch(store: &Store, target: Target, moves_done: u8) {
     let rename = DirectoryRename { from: key(b"from"), to: key(b"to"), target, moves_done };
-    let tenant_epoch = store.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
+    let tenant_epoch = store.tenant_epoch(&Tenant::default_tenant()).unwrap();
     tenant_epoch.dir.with(|dir| os::xattr_set(dir, XATTR, &rename.encode(), os::XattrMode::Set)).unwrap();
 }
 
@@ -366,7 +358,7 @@ fn a_rename_that_an_older_release_began_after_a_removal_is_finished() {
         note_without_epoch(&bench, Target::ExchangedDirectory, steps / 2);
         // Update the epoch directory's mtime, as creating a shard would. The timestamps then no longer show that the
         // rename belongs to this epoch, so the start must tell that from the records.
-        let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
+        let tenant_epoch = bench.tenant_epoch(&Tenant::default_tenant()).unwrap();
         tenant_epoch.dir.with(|dir| os::set_times(dir, os::SetTime::Keep, os::SetTime::Now)).unwrap();
         bench.drop_store();
         assert!(checked(&bench, LOOK).1.iter().all(|f| f.what != FsckIssue::Rename), "{steps}");

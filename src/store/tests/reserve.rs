@@ -164,19 +164,19 @@ fn protected_keys_are_stepped_over_once() {
     bench.sound();
     // Using a protected key puts it back into the eviction order. Once the tenant exceeds its reserve, the least
     // recently used of its other keys is evicted.
-    let first = bench.records.child(t, b"0000").unwrap();
+    let first = bench.child(t, b"0000").unwrap();
     bench.hits.record_use_and_count_hit(first, None);
     assert_eq!(in_order(&bench), 5);
     put_in(&bench, t, b"new", &[1; 4096]).unwrap();
     put(&bench, b"z", &VALUE).unwrap();
-    assert!(bench.records.child(t, b"0000").is_some() && bench.records.child(t, b"0001").is_none());
+    assert!(bench.child(t, b"0000").is_some() && bench.child(t, b"0001").is_none());
     assert_eq!(names_of(&bench, t).len(), COLD);
     // The order of the protected keys survives a restart.
     bench.close_and_reopen();
     let t = bench.tree.tenant_node(&tenant("t")).unwrap();
     bench.set_tenant_reserve(&tenant("t"), None).unwrap();
     bench.evictor.evict_to_percent(99);
-    assert!(bench.records.child(t, b"0000").is_some() && bench.records.child(t, b"0002").is_none());
+    assert!(bench.child(t, b"0000").is_some() && bench.child(t, b"0002").is_none());
     bench.sound();
 }
 
@@ -192,7 +192,7 @@ fn a_reserve_does_not_let_empty_keys_evict_other_tenants() {
         put(&bench, format!("k{n}").as_bytes(), b"x").unwrap();
     }
     assert_eq!((names(&bench).len(), names_of(&bench, t).len()), (60, 40));
-    assert!(bench.records.child(t, b"value").is_some(), "its reserve protects the value");
+    assert!(bench.child(t, b"value").is_some(), "its reserve protects the value");
     bench.sound();
 }
 
@@ -200,7 +200,7 @@ fn a_reserve_does_not_let_empty_keys_evict_other_tenants() {
 fn a_leaving_victim_takes_its_shadow_from_the_reserve() {
     let bench = of_size(1024);
     let t = reserving(&bench, 2 * VALUE_BYTES, &[b"x", b"y", b"z"]);
-    let [victim, other] = [b"x", b"y"].map(|name| bench.records.child(t, name).unwrap());
+    let [victim, other] = [b"x", b"y"].map(|name| bench.child(t, name).unwrap());
     let mut index = bench.index.lock();
     let number = index.at(victim.slot()).tenant;
     let key = index.key_of(victim.slot()).unwrap();

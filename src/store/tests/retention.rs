@@ -20,7 +20,7 @@ fn wait(store: &Store, seconds: u64) {
 }
 
 fn id_of(store: &Store, name: &[u8]) -> NodeId {
-    store.records.child(default_dir(store), name).unwrap()
+    store.child(default_dir(store), name).unwrap()
 }
 
 /// The minutes, rounded up, for which a key is still protected from eviction. `None` if it has no such deadline.
@@ -54,7 +54,7 @@ fn a_deadline_only_grows_and_its_end_deletes_nothing() {
         [a, pinned].into_iter().for_each(|id| bench.attributes.set_retention(id, seconds).unwrap());
         assert_eq!((minutes(&bench, b"a"), minutes(&bench, b"p")), (Some(left), None));
     }
-    assert!(!bench.records.is_pinned(a), "a copy of its pin would have no end");
+    assert!(!bench.node(a).is_pinned, "a copy of its pin would have no end");
     bench.attributes.set_retention(pinned, 0).unwrap();
     wait(&bench, HOUR);
     assert_eq!(bench.evictor.evict_to_percent(0), 0);
@@ -133,7 +133,7 @@ fn an_overwrite_keeps_the_retention_if_there_is_room_and_succeeds_if_not() {
         assert_eq!((minutes(&bench, b"a"), refusals(&bench)), (left, refused));
         bench.sound();
         bench.reopen();
-        assert_eq!((minutes(&bench, b"a"), bench.records.is_pinned(id_of(&bench, b"a"))), (left, false));
+        assert_eq!((minutes(&bench, b"a"), bench.node(id_of(&bench, b"a")).is_pinned), (left, false));
     }
 }
 

@@ -32,7 +32,7 @@ fn three() -> Bench {
 }
 
 fn pin(bench: &Bench, name: &[u8]) {
-    bench.attributes.set_pinned(bench.records.child(default_dir(bench), name).unwrap(), true).unwrap();
+    bench.attributes.set_pinned(bench.child(default_dir(bench), name).unwrap(), true).unwrap();
 }
 
 #[test]
@@ -106,8 +106,8 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
     };
     put_pinned(64 << 10).unwrap();
     assert_eq!(put_pinned(1500 << 10).unwrap_err().kind(), Kind::TenantQuota, "replaced by a larger one");
-    let id = bench.records.child(dir, b"k").unwrap();
-    assert!(bench.records.is_pinned(id));
+    let id = bench.child(dir, b"k").unwrap();
+    assert!(bench.node(id).is_pinned);
     let (file, _) = bench.begin_changing_edit(id).unwrap().unwrap();
     bench.editor.enforce_limits_at_edit_close(id, &file).unwrap();
     // A write that goes through the daemon is refused in advance.
@@ -116,11 +116,11 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
         Kind::TenantQuota
     );
     bench.allocator.check_edit_growth_or_evict_value(id, &file, 0..200 << 10, false).unwrap();
-    assert!(bench.records.is_pinned(id));
+    assert!(bench.node(id).is_pinned);
     // A passthrough write cannot be refused. The value is kept but unpinned, and the close fails.
     (&*file).write_all(&vec![8; 1500 << 10]).unwrap();
     assert_eq!(bench.editor.enforce_limits_at_edit_close(id, &file).unwrap_err().kind(), Kind::TenantQuota);
-    assert!(!bench.records.is_pinned(id));
+    assert!(!bench.node(id).is_pinned);
     bench.editor.end_edit(id, &file).unwrap();
     drop(file);
     assert_eq!(read(&bench, id).unwrap().len(), 1500 << 10);
@@ -128,7 +128,7 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
     for n in 0..16 {
         put(&bench, format!("other{n}").as_bytes(), &VALUE).unwrap();
     }
-    assert!(bench.records.child(dir, b"k").is_none());
+    assert!(bench.child(dir, b"k").is_none());
     bench.sound();
 }
 
@@ -215,12 +215,12 @@ fn a_tenant_quota_evicts_the_tenants_own_keys() {
     for name in [b"x", b"y", b"z"] {
         put_in(&bench, node, name, &VALUE).unwrap();
     }
-    assert_eq!((bench.records.child(node, b"x"), names(&bench)), (None, vec!["a".to_owned()]));
+    assert_eq!((bench.child(node, b"x"), names(&bench)), (None, vec!["a".to_owned()]));
     let large = put_in(&bench, node, b"large", &[1; 129 * 1024]).unwrap_err();
     assert_eq!(large.kind(), Kind::TenantQuota);
     // Pin the tenant's remaining keys, so that none can be evicted.
     for name in [b"y", b"z"] {
-        bench.attributes.set_pinned(bench.records.child(node, name).unwrap(), true).unwrap();
+        bench.attributes.set_pinned(bench.child(node, name).unwrap(), true).unwrap();
     }
     assert_eq!(put_in(&bench, node, b"w", &VALUE).unwrap_err().kind(), Kind::TenantQuota);
     assert_eq!((bench.quotas.usage(Some(&tenant("t"))).1, names(&bench)), (2, vec!["a".to_owned()]));
@@ -234,17 +234,17 @@ fn a_tenant_keeps_its_keys_when_the_value_cannot_fit_anyway() {
     let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     bench.set_tenant_quota(&tenant("t"), Some(192 * KIB)).unwrap();
     put_in(&bench, node, b"pinned", &VALUE).unwrap();
-    bench.attributes.set_pinned(bench.records.child(node, b"pinned").unwrap(), true).unwrap();
+    bench.attributes.set_pinned(bench.child(node, b"pinned").unwrap(), true).unwrap();
     put_in(&bench, node, b"cold", &VALUE).unwrap();
     assert_eq!(put_in(&bench, node, b"w", &[1; 160 * 1024]).unwrap_err().kind(), Kind::TenantQuota);
-    assert!(bench.records.child(node, b"cold").is_some());
+    assert!(bench.child(node, b"cold").is_some());
     bench.sound();
 }
 
 #[test]
 fn values_that_are_being_edited_are_no_victims() {
     let bench = three();
-    let a = bench.records.child(default_dir(&bench), b"a").unwrap();
+    let a = bench.child(default_dir(&bench), b"a").unwrap();
     let (file, _) = bench.begin_changing_edit(a).unwrap().unwrap();
     bench.evictor.evict_to_percent(0);
     assert_eq!(names(&bench), ["a"]);
@@ -257,7 +257,7 @@ fn values_that_are_being_edited_are_no_victims() {
 #[test]
 fn readers_of_an_evicted_value_finish() {
     let bench = three();
-    let a = bench.records.child(default_dir(&bench), b"a").unwrap();
+    let a = bench.child(default_dir(&bench), b"a").unwrap();
     let mut file = bench.reader.open_value(a, None, ReadFrom::PageCache).unwrap().unwrap().file;
     bench.evictor.evict_to_percent(0);
     let mut bytes = Vec::new();
@@ -355,7 +355,7 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     for name in [b"a", b"b"] {
         put(&bench, name, &VALUE).unwrap();
     }
-    let a = bench.records.child(default_dir(&bench), b"a").unwrap();
+    let a = bench.child(default_dir(&bench), b"a").unwrap();
     let used = bench.quotas.usage(None).0;
     let (file, _) = bench.begin_changing_edit(a).unwrap().unwrap();
     let (second, _) = bench.begin_changing_edit(a).unwrap().unwrap();
@@ -418,10 +418,10 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
     }
     let t = bench.tree.tenant_node(&tenant("t")).unwrap();
     for key in [b"x", b"y"] {
-        bench.attributes.set_pinned(bench.records.child(t, key).unwrap(), true).unwrap();
+        bench.attributes.set_pinned(bench.child(t, key).unwrap(), true).unwrap();
     }
     // Set the quota directly: the API refuses it now, but an older store may have it.
-    let number = bench.records.tenant_epoch(&tenant("t")).unwrap().number;
+    let number = bench.tenant_epoch(&tenant("t")).unwrap().number;
     bench.index.lock().change_tenant(number, |entry| entry.quota_bytes = Some(64 * KIB));
     bench.set_tenant_quota(&tenant("u"), Some(64 * KIB)).unwrap();
     while bench.quotas.usage(Some(&tenant("u"))).1 > 1 {
@@ -547,7 +547,7 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
     put_in(&bench, node, b"only", &VALUE).unwrap();
     put(&bench, b"newer", b"x").unwrap();
     bench.evictor.evict_to_watermarks();
-    assert!(bench.records.child(node, b"only").is_some());
+    assert!(bench.child(node, b"only").is_some());
 }
 
 /// Two closes at the same moment each need most of the quota. The second one waits until the first has ended.
@@ -555,7 +555,7 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
 #[test]
 fn a_publication_waits_for_the_room_that_another_has_reserved() {
     let bench = of_size(100);
-    let tenant_epoch = bench.records.tenant_epoch(&Tenant::default_tenant()).unwrap();
+    let tenant_epoch = bench.tenant_epoch(&Tenant::default_tenant()).unwrap();
     let needs = crate::store::space::quotas::reservation::SpaceRequest {
         bytes: 64 * KIB,
         key: true,
@@ -576,7 +576,7 @@ fn a_publication_waits_for_the_room_that_another_has_reserved() {
 #[test]
 fn a_victim_stays_if_it_was_pinned_or_opened_for_writing_since_it_was_chosen() {
     let bench = three();
-    let victims = [b"a", b"b", b"c"].map(|name| bench.records.child(default_dir(&bench), name).unwrap());
+    let victims = [b"a", b"b", b"c"].map(|name| bench.child(default_dir(&bench), name).unwrap());
     pin(&bench, b"a");
     let _edit = bench.begin_changing_edit(victims[1]).unwrap().unwrap();
     assert_eq!(victims.map(|id| bench.evictor.evict(id, Reason::Quota).unwrap()), [false, false, true]);

@@ -91,7 +91,7 @@ fn open_beside(store: &Store, id: NodeId) -> Result<Option<OpenValue>> {
 /// Reads a key twice, and asserts that any value found is complete.
 fn read_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) {
     for _ in 0..2 {
-        if let Some(id) = store.records.child(dir, name)
+        if let Some(id) = store.child(dir, name)
             && let Ok(Some(value)) = open_beside(store, id)
         {
             assert_eq!(
@@ -123,7 +123,7 @@ fn logical(epoch: Epoch) -> Pending {
 /// epoch that it was published under. `wire` runs once the first value is staged, and can inject a fault.
 fn put_beside_removal(store: &Arc<Store>, remove: fn(&Arc<Store>, &Pending), wire: fn(&Arc<Store>)) {
     let dir = default_dir(store);
-    let next = Epoch(store.records.tenant_epoch_of(dir).unwrap().epoch.0 + 1);
+    let next = Epoch(store.tenant_epoch_of(dir).unwrap().epoch.0 + 1);
     let early = stage(store, dir, b"early", &VALUE).unwrap();
     wire(store);
     let early = beside(store, move |store| {
@@ -141,12 +141,8 @@ fn put_beside_removal(store: &Arc<Store>, remove: fn(&Arc<Store>, &Pending), wir
     early.join().unwrap();
     reader.join().unwrap();
     let late = late.join().unwrap();
-    assert_eq!(store.records.child(dir, b"early"), None, "a value of the old epoch outlives it");
-    assert_eq!(
-        store.records.child(dir, b"late").is_some(),
-        late == Some(next),
-        "published under {late:?} of {next}"
-    );
+    assert_eq!(store.child(dir, b"early"), None, "a value of the old epoch outlives it");
+    assert_eq!(store.child(dir, b"late").is_some(), late == Some(next), "published under {late:?} of {next}");
     if late == Some(next) {
         read_beside(store, dir, b"late");
         store.namespace.unlink(dir, b"late").unwrap();
@@ -171,7 +167,7 @@ fn in_every_order_a_removal_takes_what_was_before_it_and_nothing_after() {
 #[test]
 fn a_lease_that_no_removal_waits_for_is_found() {
     let other_fence = |store: &Arc<Store>| {
-        let tenant_epoch = store.records.tenant_epoch_of(default_dir(store)).unwrap();
+        let tenant_epoch = store.tenant_epoch_of(default_dir(store)).unwrap();
         let tenant_epoch = tenant_epoch.with_fence(Fence::new(tenant_epoch.epoch));
         let number = tenant_epoch.number;
         store.index.lock().change_tenant(number, |tenant| tenant.tenant_epoch = Arc::new(tenant_epoch));
@@ -220,7 +216,7 @@ fn puts_beside_eviction(store: &Arc<Store>, evict: fn(&Arc<Store>)) {
     others.into_iter().for_each(|other| other.join().unwrap());
     assert_whole(store);
     for name in [b"a", b"b", b"c", b"d", b"e"] {
-        if let Some(id) = store.records.child(dir, name) {
+        if let Some(id) = store.child(dir, name) {
             assert!(
                 store.reader.open_value(id, None, ReadFrom::PageCache).unwrap().is_some(),
                 "{} is lost",
@@ -301,7 +297,7 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
             .unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
         let (tenant_epoch, place) =
-            store.records.tenant_epoch_and_record_path(store.records.child(dir, b"k").unwrap()).unwrap();
+            store.records.tenant_epoch_and_record_path(store.child(dir, b"k").unwrap()).unwrap();
         let found = store.records.open_record(&tenant_epoch, &place, OpenFor::Read).unwrap();
         assert!(matches!(&found, RecordLookup::Record(_, _, record) if !record.editing), "{found:?}");
         assert_whole(&store);
@@ -313,7 +309,7 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
 #[test]
 fn an_eviction_that_does_not_look_again_is_found() {
     let blindly = |store: &Arc<Store>| {
-        let Some(id) = store.records.child(default_dir(store), b"a") else { return };
+        let Some(id) = store.child(default_dir(store), b"a") else { return };
         let Ok((tenant_epoch, place)) = store.records.tenant_epoch_and_record_path(id) else { return };
         allow_thread_switch();
         let _key = store.records.key_locks().lock(&tenant_epoch, &place);
@@ -359,7 +355,7 @@ fn a_thread_that_holds_two_key_locks_is_found() {
         let [(tenant_epoch, a), (_, b)] = [b"a", b"b"].map(|name| {
             store
                 .records
-                .tenant_epoch_and_record_path(store.records.child(default_dir(store), name).unwrap())
+                .tenant_epoch_and_record_path(store.child(default_dir(store), name).unwrap())
                 .unwrap()
         });
         let _first = store.records.key_locks().lock(&tenant_epoch, &a);
@@ -392,7 +388,7 @@ fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
         put.as_ref().is_ok_and(|()| true) || put.as_ref().is_err_and(|e| e.kind() == Kind::NoSpace),
         "{put:?}"
     );
-    assert_eq!(store.records.child(dir, b"a").is_some(), put.is_ok());
+    assert_eq!(store.child(dir, b"a").is_some(), put.is_ok());
     read_beside(store, dir, b"a");
     assert_whole(store);
     drop(store.namespace.unlink(dir, b"a"));
@@ -498,7 +494,7 @@ fn in_every_order_a_directory_that_moves_loses_nothing() {
         for (_, path) in found.keys().rev() {
             let id = store.records.find_key(&Tenant::default_tenant(), &key(path)).unwrap().unwrap();
             let (parent, name) = store.tree.parent_and_name(id).unwrap();
-            if store.records.is_directory(id) {
+            if store.node(id).is_directory {
                 store.namespace.remove_dir(parent, &name)
             } else {
                 store.namespace.unlink(parent, &name)
@@ -530,7 +526,7 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
         store.namespace.rename((top, b"from"), (top, b"to"), RenameHow::Replace, None).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
         assert_whole(&store);
-        assert_eq!((store.records.child(top, b"from"), store.records.child(top, b"to")), (None, Some(from)));
+        assert_eq!((store.child(top, b"from"), store.child(top, b"to")), (None, Some(from)));
         let left = store.tree.list(from, 0, usize::MAX).unwrap();
         assert_ne!(left.len(), 0, "one was deleted, and one evicted");
         for entry in left.iter() {
@@ -559,8 +555,8 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
         store.namespace.rename((top, b"a"), (top, b"b"), RenameHow::Exchange, None).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
         for (name, dir, value) in [(b"a", b, &VALUE[..]), (b"b", a, b"of a")] {
-            assert_eq!(store.records.child(top, name), Some(dir));
-            assert_eq!(read(&store, store.records.child(dir, b"k").unwrap()).unwrap(), value);
+            assert_eq!(store.child(top, name), Some(dir));
+            assert_eq!(read(&store, store.child(dir, b"k").unwrap()).unwrap(), value);
             store.namespace.unlink(dir, b"k").unwrap();
             store.namespace.remove_dir(top, name).unwrap();
         }

@@ -100,7 +100,7 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
         aged(&bench, format!("k{n}").as_bytes(), if n % 2 == 0 { 50 } else { 200 });
     }
     ttl_of_default(&bench, Some(100));
-    let first = bench.records.child(default_dir(&bench), b"k1").unwrap();
+    let first = bench.child(default_dir(&bench), b"k1").unwrap();
     assert!(!lives(&bench, first));
     assert_eq!(
         bench.evictor.scan_deadlines_and_delete_expired(Turn::endless()),
@@ -110,7 +110,7 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
     keep(&bench);
     assert_eq!((names(&bench).len(), expired(&bench)), (many / 2, many as u64 / 2));
     // Shorten the tenant's time to live, then lengthen it, then remove it.
-    let second = bench.records.child(default_dir(&bench), b"k2").unwrap();
+    let second = bench.child(default_dir(&bench), b"k2").unwrap();
     ttl_of_default(&bench, Some(40));
     assert!(bench.lifetimes.has_expired(second));
     ttl_of_default(&bench, Some(1000));
@@ -273,7 +273,7 @@ fn a_restart_finds_what_lives_for_a_time() {
         for (name, seconds) in [(&b"a"[..], 99), (b"b", 50), (b"own", 99), (b"for-ever", 99)] {
             aged(&bench, name, seconds);
         }
-        let at = |bench: &Bench, name: &[u8]| bench.records.child(default_dir(bench), name).unwrap();
+        let at = |bench: &Bench, name: &[u8]| bench.child(default_dir(bench), name).unwrap();
         bench.attributes.set_ttl(at(&bench, b"own"), Some(1000)).unwrap();
         let elsewhere = bench.make_own_tenant(b"t", 0o755).unwrap();
         let mortal = put_in(&bench, elsewhere, b"mortal", b"v").unwrap();
@@ -300,7 +300,7 @@ fn a_restart_finds_what_lives_for_a_time() {
         }
         keep(&bench);
         let t = bench.tree.tenant_node(&tenant("t")).unwrap();
-        assert_eq!(bench.records.child(t, b"mortal"), None);
+        assert_eq!(bench.child(t, b"mortal"), None);
         assert_eq!(names(&bench).len(), 3);
         let left = |name| bench.lifetimes.time_until_expiry(at(&bench, name)).map(|t| t.as_secs());
         assert!(left(b"b").is_some_and(|s| (40..=50).contains(&s)), "{:?}", left(b"b"));

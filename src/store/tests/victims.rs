@@ -115,10 +115,10 @@ fn pinned_keys_are_stepped_over_once() {
     bench.evictor.evict_to_percent(0);
     assert_eq!((names(&bench).len(), bench.counters.evicted_keys()), (200, 50));
     assert_eq!(asked.load(Ordering::Relaxed), 200 + 50);
-    let id = bench.records.child(default_dir(&bench), b"pinned77").unwrap();
+    let id = bench.child(default_dir(&bench), b"pinned77").unwrap();
     bench.attributes.set_pinned(id, false).unwrap();
     bench.evictor.evict_to_percent(0);
-    assert_eq!((names(&bench).len(), bench.records.child(default_dir(&bench), b"pinned77")), (199, None));
+    assert_eq!((names(&bench).len(), bench.child(default_dir(&bench), b"pinned77")), (199, None));
     bench.sound();
 }
 
@@ -137,13 +137,13 @@ fn a_key_that_follows_a_pinned_one_can_be_evicted() {
             put_by(&bench, key.as_bytes(), one);
             bench
                 .attributes
-                .set_pinned(bench.records.child(default_dir(&bench), key.as_bytes()).unwrap(), true)
+                .set_pinned(bench.child(default_dir(&bench), key.as_bytes()).unwrap(), true)
                 .unwrap();
         }
         bench.evictor.evict_to_percent(0);
         put_by(&bench, b"next", one);
         bench.evictor.evict_to_percent(0);
-        assert_eq!(bench.records.child(default_dir(&bench), b"next"), None, "{name:?}");
+        assert_eq!(bench.child(default_dir(&bench), b"next"), None, "{name:?}");
         assert_eq!(names(&bench).len(), pinned, "{name:?}");
         bench.sound();
     }
@@ -170,8 +170,7 @@ fn victims_that_cannot_be_deleted_wait_for_their_next_turn() {
         let published: Vec<_> = (0..20).map(|n| put(&bench, format!("w{n}").as_bytes(), &VALUE)).collect();
         let errors = bench.counters.eviction_errors.load(Ordering::Relaxed);
         let inline = bench.counters.evictions_inline.load(Ordering::Relaxed);
-        let all_kept =
-            kept.iter().all(|name| bench.records.child(default_dir(&bench), name.as_bytes()).is_some());
+        let all_kept = kept.iter().all(|name| bench.child(default_dir(&bench), name.as_bytes()).is_some());
         let mortal = kept.iter().all(|name| bench.set_immutable(name.as_bytes(), false));
         if !immutable || !mortal {
             return;

@@ -29,7 +29,7 @@ impl NamespaceEditor {
         if parent == ROOT {
             return self.tenants.make_tenant_as_declared(name, owner);
         }
-        if self.records.child(parent, name).is_some() {
+        if self.base.child(parent, name).is_some() {
             return Err(Error::new(Kind::Exists, "the name is taken"));
         }
         let has_parents_group = self.base.index.lock().dir(parent)?.attr.gid == owner.gid;
@@ -44,10 +44,8 @@ impl NamespaceEditor {
         if parent == ROOT {
             return self.tenants.remove_tenant(name);
         }
-        let id = self
-            .records
-            .child(parent, name)
-            .ok_or_else(|| Error::new(Kind::NotFound, "no such directory"))?;
+        let id =
+            self.base.child(parent, name).ok_or_else(|| Error::new(Kind::NotFound, "no such directory"))?;
         self.records.flush_deletions()?;
         let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         let went = self.records.remove_dir_if(id, |index| index.child(parent, name) == Some(id))?;
@@ -111,7 +109,7 @@ impl NamespaceEditor {
         }
         let target = match exchanged {
             None => Target::Replaced,
-            Some(other) if self.records.is_directory(other) => Target::ExchangedDirectory,
+            Some(other) if self.base.node(other).is_directory => Target::ExchangedDirectory,
             Some(_) => Target::ExchangedValue,
         };
         let rename = DirectoryRename { from: from.clone(), to: to.clone(), target, moves_done: 0 };

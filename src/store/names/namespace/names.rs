@@ -18,7 +18,7 @@ impl NamespaceEditor {
         target: &[u8],
         owner: Owner,
     ) -> Result<NodeId> {
-        if self.records.child(parent, name).is_some() {
+        if self.base.child(parent, name).is_some() {
             return Err(Error::new(Kind::Exists, "the name is taken"));
         }
         let mut staged = self.writer.stage(parent, name, RecordKind::Symlink, owner)?;
@@ -30,13 +30,13 @@ impl NamespaceEditor {
 
     /// Removes a value or symlink.
     pub(crate) fn unlink(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        let id = self.records.child(parent, name).ok_or_else(Error::no_key)?;
+        let id = self.base.child(parent, name).ok_or_else(Error::no_key)?;
         let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         if place.kind == RecordKind::Directory {
             return Err(Error::new(Kind::IsDirectory, format!("{} is a directory", place.key)));
         }
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let locked = self.records.lock_key(id)?.filter(|_| self.records.child(parent, name) == Some(id));
+        let locked = self.records.lock_key(id)?.filter(|_| self.base.child(parent, name) == Some(id));
         let locked = locked.ok_or_else(|| key_not_found_error(&place.key))?;
         // A returning drive would keep such a value.
         let must_sync = self.base.horizon.plan_sync(|| self.records.is_kept(id))?;

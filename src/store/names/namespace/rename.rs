@@ -88,7 +88,7 @@ impl NamespaceEditor {
         loop {
             let rename = self.resolve_rename(from, to, how)?;
             if !rename.is_directory()
-                && rename.exchange_partner().is_some_and(|other| self.records.is_directory(other))
+                && rename.exchange_partner().is_some_and(|other| self.base.node(other).is_directory)
             {
                 // An exchange is symmetric, so swap the names: the code below expects the directory to be `from`.
                 (from, to) = (to, from);
@@ -186,7 +186,7 @@ impl NamespaceEditor {
         to: EntryName<'a>,
         how: RenameHow,
     ) -> Result<ResolvedRename<'a>> {
-        let id = self.records.child(from.dir, from.name).ok_or_else(Error::no_key)?;
+        let id = self.base.child(from.dir, from.name).ok_or_else(Error::no_key)?;
         let (tenant_epoch, old) = self.records.tenant_epoch_and_record_path(id)?;
         let index = self.base.index.lock();
         index.dir(to.dir)?;
@@ -222,7 +222,7 @@ impl NamespaceEditor {
         if rename.is_directory() {
             self.mover.open_or_create_directory_record(rename.id)?;
         }
-        if let Some(other) = rename.exchange_partner().filter(|other| self.records.is_directory(*other)) {
+        if let Some(other) = rename.exchange_partner().filter(|other| self.base.node(*other).is_directory) {
             self.mover.open_or_create_directory_record(other)?;
         }
         if rename.is_blocked_by_directory_rename() {

@@ -331,7 +331,7 @@ impl TenantEditor {
     }
 
     fn tenant_settings(&self, tenant: &Tenant) -> Result<TenantSettings> {
-        let stored = self.records.tenant_epoch(tenant)?.top.with(|top| TenantSettings::read(top, tenant))?;
+        let stored = self.base.tenant_epoch(tenant)?.top.with(|top| TenantSettings::read(top, tenant))?;
         // Take the limits from memory, since those stored on disk can differ after a failed write.
         Ok(TenantSettings { limits: self.tree.tenant_limits(tenant)?, ..stored })
     }

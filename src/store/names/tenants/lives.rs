@@ -27,8 +27,8 @@ use crate::store::base::index::{Directory, NodeId, ROOT};
 use crate::store::base::root::store_root::ledger_older_than_data_error;
 use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
 
+pub use crate::store::base::nodes::unknown_tenant_error;
 use crate::store::records::denied_bits;
-pub use crate::store::records::lookup::unknown_tenant_error;
 use crate::store::records::tenant_limits::read_writes;
 
 /// The mode of a tenant for which nobody has chosen one.

@@ -18,7 +18,7 @@ impl TenantEditor {
         change: impl FnOnce(&mut TenantLimits),
     ) -> Result<()> {
         let _reserves = self.remover.lock_tenants();
-        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        let tenant_epoch = self.base.tenant_epoch(tenant)?;
         let old = self.tree.tenant_limits(tenant)?;
         let mut limits = old;
         change(&mut limits);
@@ -55,7 +55,7 @@ impl TenantEditor {
 
     /// Refuses limits that do not fit what the tenant holds, or the space that is not guaranteed to other tenants.
     pub(in crate::store) fn check_tenant_limits(&self, tenant: &Tenant, limits: TenantLimits) -> Result<()> {
-        let number = self.records.tenant_epoch(tenant)?.number;
+        let number = self.base.tenant_epoch(tenant)?.number;
         let index = self.base.index.lock();
         let entry = index.tenant(number);
         let old = TenantLimits::of(entry);

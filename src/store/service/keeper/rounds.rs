@@ -81,7 +81,7 @@ impl Keeper {
     /// Periodically starts a thread that verifies that idle tenants' records are their own, so their next removal is quick.
     pub(in crate::store) fn verify_idle_tenants_when_due(self: &Arc<Self>) {
         self.remover.ownership_proof_task().start_if_due(limits::LOOK_THROUGH_INTERVAL, || {
-            let mut due = self.records.tenant_epochs_in(&Scope::Global);
+            let mut due = self.base.tenant_epochs_in(&Scope::Global);
             due.retain(|tenant_epoch| tenant_epoch.known.take_verification_due());
             let keeper = (!due.is_empty()).then(|| Arc::clone(self))?;
             Some(move || {

@@ -127,7 +127,7 @@ impl Recovery {
             self.base.index.lock().count_hidden(number, usage);
         }
         for duplicate in found.duplicates {
-            let tenant_epoch = self.records.tenant_epoch(&duplicate.tenant)?;
+            let tenant_epoch = self.base.tenant_epoch(&duplicate.tenant)?;
             let bytes = duplicate.attr.allocated_bytes();
             let mut index = self.base.index.lock();
             if tenant_epoch.fence.closed_towards().is_some() {
@@ -145,7 +145,7 @@ impl Recovery {
     /// Returns the tenant's `TenantEpoch`. If the tenant does not exist, creates it with the owner and mode of the
     /// attached directory.
     fn ensure_tenant(&self, attached: &AttachedMooncakeDir, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
-        match self.records.tenant_epoch(tenant) {
+        match self.base.tenant_epoch(tenant) {
             Err(e) if e.kind() == Kind::UnknownTenant => {}
             known => return known,
         }
@@ -156,7 +156,7 @@ impl Recovery {
             Err(e) if e.kind() == Kind::Exists => {}
             made => drop(made?),
         }
-        self.records.tenant_epoch(tenant)
+        self.base.tenant_epoch(tenant)
     }
 
     /// Returns whether the store has a valid file or symlink record for `key`.

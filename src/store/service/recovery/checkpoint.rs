@@ -264,7 +264,7 @@ impl Recovery {
     /// Checks that the tenants on disk are as the checkpoint describes them, or have been removed since.
     fn check_tenants_match_checkpoint(&self, parts: &[TenantPart]) -> Result<Vec<SavedTenant>> {
         let changed = || unusable_checkpoint_error("the tenants have changed since it was written");
-        let live = self.records.tenant_epochs_in(&Scope::Global);
+        let live = self.base.tenant_epochs_in(&Scope::Global);
         let mut on_disk: HashMap<_, _> = live.into_iter().map(|of| (of.tenant.clone(), of)).collect();
         let saved = |part: &TenantPart| {
             let found = on_disk.remove(&part.tenant).ok_or_else(changed)?;

@@ -19,7 +19,7 @@ impl Recovery {
         stall!("recover.closed");
         let Some(file) = self.base.disk.staging().open_file(name, OpenFor::Read)? else { return Ok(()) };
         let Some(record) = record_of(&file) else { return Ok(()) };
-        let current = self.records.tenant_epoch(&record.tenant).ok();
+        let current = self.base.tenant_epoch(&record.tenant).ok();
         let Some(tenant_epoch) = current.filter(|current| current.epoch == record.epoch) else {
             return Ok(());
         };

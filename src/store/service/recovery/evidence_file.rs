@@ -12,7 +12,7 @@ impl Recovery {
     /// Saves every tenant's checksums over the records that are known to be its own. A start that loads the checkpoint
     /// reads no records, so it could not compute them itself.
     pub(in crate::store) fn save_ownership_checksums(&self) -> Result<()> {
-        let tenants = self.records.tenant_epochs_in(&Scope::Global);
+        let tenants = self.base.tenant_epochs_in(&Scope::Global);
         let bytes = evidence::encode(tenants.iter().map(|it| (&it.tenant, it.epoch, it.known.group_sums())));
         write_root_file(&self.base.root.dir, layout::PROVEN, &bytes, Durability::Fsync)
     }
@@ -20,7 +20,7 @@ impl Recovery {
     /// Loads the checksums over each tenant's known records that the last stop saved. Without them, a tenant's next removal
     /// must read all its records to prove that they are the tenant's.
     pub(in crate::store) fn load_ownership_checksums(&self) {
-        let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
+        let tenant_epochs = self.base.tenant_epochs_in(&Scope::Global);
         tenant_epochs.iter().for_each(|tenant_epoch| tenant_epoch.known.mark_unverified());
         let Ok(Some(file)) = self.base.root.dir.open_file(layout::PROVEN, OpenFor::Read) else { return };
         let mut bytes = Vec::new();

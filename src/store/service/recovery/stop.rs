@@ -80,7 +80,7 @@ impl Recovery {
 
     /// Writes the state of a clean stop: unsaved directory times, the eviction order and the checkpoint.
     pub(in crate::store) fn save_clean_stop_state(&self) -> Result<()> {
-        let live = self.records.tenant_epochs_in(&Scope::Global);
+        let live = self.base.tenant_epochs_in(&Scope::Global);
         self.records.ensure_all_tenant_dirs();
         self.write_unsaved_directory_times()?;
         step!("checkpoint.begin");
@@ -165,7 +165,7 @@ impl Recovery {
         if !self.base.index.lock().is_tenant_dir(dir.slot()) {
             return os::set_times(&self.mover.open_or_create_directory_record(dir)?, atime, mtime);
         }
-        self.records.tenant_epoch_of(dir)?.top.with(|top| os::set_times(top, atime, mtime))
+        self.base.tenant_epoch_of(dir)?.top.with(|top| os::set_times(top, atime, mtime))
     }
 
     /// Writes the checkpoint and, in the same pass over the keys, the file of the eviction order. The index stays locked,

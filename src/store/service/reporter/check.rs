@@ -54,7 +54,7 @@ impl StatusReporter {
             if matches!(compared, Ok(SizeRecountResult::Agrees)) {
                 continue;
             }
-            let Ok(tenant_epoch) = self.records.tenant_epoch_of(id) else { continue };
+            let Ok(tenant_epoch) = self.base.tenant_epoch_of(id) else { continue };
             let faults = by_tenant.entry(tenant_epoch.tenant.clone()).or_default();
             match compared {
                 Ok(SizeRecountResult::Agrees) => {}

@@ -8,7 +8,6 @@ pub mod status;
 use std::sync::Arc;
 
 use crate::store::base::Base;
-use crate::store::records::Records;
 use crate::store::removal::Remover;
 use crate::store::service::disk_check::DiskCheck;
 use crate::store::service::recovery::Recovery;
@@ -26,7 +25,6 @@ pub(crate) struct StatusReporter {
     remover: Arc<Remover>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
-    records: Arc<Records>,
     base: Arc<Base>,
 }
 
@@ -34,7 +32,6 @@ impl StatusReporter {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(in crate::store) fn new(
         base: &Arc<Base>,
-        records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         remover: &Arc<Remover>,
@@ -51,7 +48,6 @@ impl StatusReporter {
             remover: Arc::clone(remover),
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
-            records: Arc::clone(records),
             base: Arc::clone(base),
         }
     }

@@ -158,10 +158,8 @@ impl StatusReporter {
     pub(crate) fn status_for(&self, audience: &Audience) -> Result<StoreStatus> {
         let homes = match audience {
             Audience::Store => return Ok(self.status()),
-            Audience::Tenant(own) => vec![self.records.tenant_epoch(own)?],
-            Audience::Tenants(all) => {
-                all.iter().filter_map(|it| self.records.tenant_epoch(it).ok()).collect()
-            }
+            Audience::Tenant(own) => vec![self.base.tenant_epoch(own)?],
+            Audience::Tenants(all) => all.iter().filter_map(|it| self.base.tenant_epoch(it).ok()).collect(),
         };
         let counters: Vec<_> = homes.iter().map(|tenant_epoch| &*tenant_epoch.counters).collect();
         let mut status = self.status_with_counters(&counters, audience);

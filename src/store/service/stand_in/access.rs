@@ -59,7 +59,7 @@ impl StandInTransfer {
     }
 
     fn access_acl(&self, id: NodeId) -> Result<Option<Acl>> {
-        let file = if self.base.disk.has_acls() && !self.records.is_directory_without_record(id) {
+        let file = if self.base.disk.has_acls() && !self.base.node(id).is_implied_directory {
             self.attributes.open_record_for_attributes(id)?
         } else {
             None

@@ -40,7 +40,7 @@ pub(super) fn copy_directories_from_stand_in(
     for top in stand_in.base.index.subdirectories(ROOT) {
         if let Err(e) = carrier.copy_tenant_directories(top) {
             let tenant = stand_in
-                .records
+                .base
                 .tenant_epoch_of(top)
                 .map(|tenant_epoch| tenant_epoch.tenant.to_string())
                 .unwrap_or_default();
@@ -73,7 +73,7 @@ impl DirectoryCopier<'_> {
                 return outcome.and(self.keep_directories_through_removal(top, stored));
             }
             for child in self.stand_in.base.index.subdirectories(id) {
-                let queue = if self.stand_in.records.is_directory_without_record(child) {
+                let queue = if self.stand_in.base.node(child).is_implied_directory {
                     &mut implied
                 } else {
                     &mut recorded
@@ -91,8 +91,8 @@ impl DirectoryCopier<'_> {
     /// Finds or creates, in the real store's directory `parent`, the counterpart of the stand-in store's directory `id`.
     fn find_or_make_store_directory(&mut self, id: NodeId, parent: NodeId) -> Result<NodeId> {
         let name = self.stand_in.tree.parent_and_name(id)?.1;
-        let stored = self.store.records.child(parent, &name);
-        if let Some(stored) = stored.filter(|it| self.store.records.is_directory(*it)) {
+        let stored = self.store.base.child(parent, &name);
+        if let Some(stored) = stored.filter(|it| self.store.base.node(*it).is_directory) {
             return Ok(stored);
         }
         let directory = self.stand_in.read_directory_settings(id, None, true)?;
@@ -101,7 +101,7 @@ impl DirectoryCopier<'_> {
         if stored.is_some_and(|value| !self.store.records.is_kept(value)) {
             self.store.namespace.unlink(parent, &name)?;
         }
-        if self.stand_in.records.is_directory_without_record(id)
+        if self.stand_in.base.node(id).is_implied_directory
             && directory.owner() == self.store.read_directory_settings(parent, None, true)?.owner()
         {
             return self.store.namespace.make_dir_without_record(parent, &name);
@@ -148,8 +148,8 @@ impl DirectoryCopier<'_> {
         let Some(origin) = self.stand_in.read_initial_directory_settings(id) else {
             // A directory without a record was missing in the stand-in store, so its owner may have created it again there.
             let is_made_anew = id != ROOT
-                && self.store.records.is_directory_without_record(stored_id)
-                && !self.stand_in.records.is_directory_without_record(id);
+                && self.store.base.node(stored_id).is_implied_directory
+                && !self.stand_in.base.node(id).is_implied_directory;
             let is_owners = now.owner().uid == stored.owner().uid;
             return if is_made_anew && is_owners {
                 self.store.apply_directory_permissions(stored_id, &now)
@@ -168,7 +168,7 @@ impl DirectoryCopier<'_> {
             {
                 self.store
                     .tenants
-                    .change_tenant_limits(&self.store.records.tenant_epoch_of(stored_id)?.tenant, |it| {
+                    .change_tenant_limits(&self.store.base.tenant_epoch_of(stored_id)?.tenant, |it| {
                         *it = limits
                     })
             }
@@ -188,7 +188,7 @@ impl DirectoryCopier<'_> {
 
     /// Makes a tenant's pending removal recreate the stand-in store's directories, since they may postdate the removal.
     fn keep_directories_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
-        let tenant = self.store.records.tenant_epoch_of(stored)?.tenant.clone();
+        let tenant = self.store.base.tenant_epoch_of(stored)?.tenant.clone();
         let mut pending = VecDeque::from(self.stand_in.base.index.subdirectories(top));
         while let Some(id) = pending.pop_front() {
             let directory = self.stand_in.read_directory_settings(id, None, true)?;
@@ -198,7 +198,7 @@ impl DirectoryCopier<'_> {
             }
             pending.extend(self.stand_in.base.index.subdirectories(id));
             // A directory without a record may be a working directory, so copy it unless few more records may be made.
-            if self.stand_in.records.is_directory_without_record(id)
+            if self.stand_in.base.node(id).is_implied_directory
                 && self.records_left <= limits::MIN_EMPTY_DIRECTORIES_KEPT
             {
                 continue;

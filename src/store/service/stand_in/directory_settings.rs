@@ -133,8 +133,8 @@ impl StandInTransfer {
         if id == ROOT {
             return Ok(directory);
         }
-        if self.records.is_tenant_dir(id) {
-            let tenant_epoch = self.records.tenant_epoch_of(id)?;
+        if self.base.node(id).is_tenant_dir {
+            let tenant_epoch = self.base.tenant_epoch_of(id)?;
             directory.tenant = Some(TenantPart::new(
                 tenant_epoch.epoch.to_string(),
                 self.tree.tenant_limits(&tenant_epoch.tenant)?,
@@ -155,8 +155,8 @@ impl StandInTransfer {
     }
 
     fn read_directory_xattrs(&self, id: NodeId) -> Result<XattrMap> {
-        let tenant_epoch = self.records.tenant_epoch_of(id)?;
-        if self.records.is_tenant_dir(id) {
+        let tenant_epoch = self.base.tenant_epoch_of(id)?;
+        if self.base.node(id).is_tenant_dir {
             return tenant_epoch.top.with(tenant_attributes);
         }
         let key = self.base.index.lock().key_of(id.slot())?;
@@ -175,7 +175,7 @@ impl StandInTransfer {
             let id = self.namespace.make_dir(parent, name, directory.owner())?;
             return self.apply_directory_settings(id, directory).map(|()| id);
         }
-        if self.records.child(parent, name).is_some() {
+        if self.base.child(parent, name).is_some() {
             return Err(Error::new(Kind::Exists, "the name is taken"));
         }
         let mut staged = self.writer.stage(parent, name, RecordKind::Directory, directory.owner())?;
@@ -232,7 +232,7 @@ impl StandInTransfer {
     }
 
     pub(in crate::store) fn apply_tenant_limits(&self, id: NodeId, limits: TenantLimits) -> Result<()> {
-        let tenant = &self.records.tenant_epoch_of(id)?.tenant;
+        let tenant = &self.base.tenant_epoch_of(id)?.tenant;
         self.tenants.set_limits_of_new_tenant(tenant, limits)?;
         if self.tree.tenant_limits(tenant)? != limits {
             log::warn!(

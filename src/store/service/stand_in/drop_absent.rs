@@ -37,7 +37,7 @@ impl StandInTransfer {
         // Nobody has kept track of what another store has told programs.
         let follows_another_store = last.is_of_another_store(&self.base.root);
         let mut has_dropped = false;
-        for tenant in &self.records.tenant_names() {
+        for tenant in &self.base.tenant_names() {
             let top = self.tree.tenant_node(tenant)?;
             if self.tree.does_tenant_refuse_changes(top) {
                 continue;
@@ -87,7 +87,7 @@ impl Dropper<'_> {
                     Absence::Listed => self.drop_unlisted_entries(id, &key, last)?,
                     _ if id == self.top => {}
                     // An engine looks for such a directory before each put, and has asked for no key in it.
-                    Absence::Missed if self.store.records.is_directory_without_record(id) => {}
+                    Absence::Missed if self.store.base.node(id).is_implied_directory => {}
                     Absence::Missed | Absence::Deleted => self.drop_tree(id)?,
                 }
             }
@@ -116,17 +116,16 @@ impl Dropper<'_> {
 
     /// The node of a key, or the value or symbolic link at which its path ends.
     fn find(&self, key: &Key) -> Option<NodeId> {
-        let records = &self.store.records;
         if key.as_bytes().is_empty() {
             return Some(self.top);
         }
-        if let Ok(Some(id)) = records.find_key(self.tenant, key) {
+        if let Ok(Some(id)) = self.store.records.find_key(self.tenant, key) {
             return Some(id);
         }
         let mut at = self.top;
         for name in key.path()? {
-            at = records.child(at, name)?;
-            if !records.is_directory(at) {
+            at = self.store.base.child(at, name)?;
+            if !self.store.base.node(at).is_directory {
                 break;
             }
         }
@@ -141,7 +140,7 @@ impl Dropper<'_> {
         }
         for id in store.base.index.entries(dir) {
             let name = store.tree.parent_and_name(id)?.1;
-            if !(store.records.is_directory(id) && last.has_directory(self.tenant, key, &name)) {
+            if !(store.base.node(id).is_directory && last.has_directory(self.tenant, key, &name)) {
                 self.drop_tree(id)?;
             }
         }
@@ -155,7 +154,7 @@ impl Dropper<'_> {
     }
 
     fn drop_tree(&mut self, id: NodeId) -> Result<()> {
-        if !self.store.records.is_directory(id) {
+        if !self.store.base.node(id).is_directory {
             return self.drop_value(id);
         }
         for dir in self.drop_values_below(id, &|_| true)?.into_iter().rev() {
@@ -173,7 +172,7 @@ impl Dropper<'_> {
             next += 1;
             for id in store.base.index.entries(dir) {
                 self.progress.advance(1);
-                if store.records.is_directory(id) {
+                if store.base.node(id).is_directory {
                     directories.push(id);
                 } else if select(id) {
                     self.drop_value(id)?;
@@ -198,7 +197,7 @@ impl Dropper<'_> {
         let key = self.store.base.index.lock().key_of(id.slot())?;
         let stays = match self.stand_in {
             Some(stand_in) => stand_in.records.find_key(self.tenant, &key).is_ok_and(|found| found.is_some()),
-            None => !self.store.records.is_directory_without_record(id),
+            None => !self.store.base.node(id).is_implied_directory,
         };
         if stays {
             return Ok(());

@@ -30,7 +30,7 @@ impl StandInTransfer {
         let mut removals = removed.generations_by_scope();
         // A raised baseline (a tenant's least epoch) may stand for a removal that the ledger no longer lists.
         let own = self.base.root.storage().epoch_baseline();
-        for tenant in self.records.tenant_names() {
+        for tenant in self.base.tenant_names() {
             let generation = baseline.lowest_epoch_of(&tenant);
             if generation > own.lowest_epoch_of(&tenant).max(heard) {
                 removals.push((Scope::Tenant(tenant), generation));
@@ -38,7 +38,7 @@ impl StandInTransfer {
         }
         for (scope, generation) in removals {
             if self.base.root.storage().has_finished_removal(&scope, generation)
-                || self.records.tenant_epochs_in(&scope).is_empty()
+                || self.base.tenant_epochs_in(&scope).is_empty()
             {
                 continue;
             }

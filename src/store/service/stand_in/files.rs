@@ -71,7 +71,7 @@ impl StandInTransfer {
 
     fn value_of(&self, tenant: &Tenant, key: &Key) -> Option<NodeId> {
         let (dir, name) = self.tree.parent_and_name_of_key(tenant, key).ok()?;
-        self.records.child(dir, &name).filter(|id| !self.records.is_directory(*id))
+        self.base.child(dir, &name).filter(|id| !self.base.node(*id).is_directory)
     }
 
     fn copy_file_from_stand_in(
@@ -84,7 +84,7 @@ impl StandInTransfer {
         let Some(&dir) = alike.get(&parent) else {
             return Err(Error::new(Kind::AccessDenied, "its directory is not the same in the store"));
         };
-        if self.records.child(dir, &name).is_some() {
+        if self.base.child(dir, &name).is_some() {
             return Err(Error::new(Kind::Exists, "its name is taken in the store"));
         }
         let value = stand_in.reader.open_without_hit(id, None)?.ok_or_else(Error::no_key)?;
@@ -94,7 +94,7 @@ impl StandInTransfer {
             return Err(file_too_large_error());
         }
         let kind = stand_in.base.index.lock().get(id)?.kind;
-        let epoch = stand_in.tree.epoch_shown_to_programs(&*stand_in.records.tenant_epoch_of(id)?);
+        let epoch = stand_in.tree.epoch_shown_to_programs(&*stand_in.base.tenant_epoch_of(id)?);
         if stand_in.base.disk.has_acls() {
             self.base.disk.mark_store_as_having_acls();
         }

@@ -28,7 +28,7 @@ impl StandInTransfer {
 
     /// Whether the store is known to keep a value that a program would take for absent. `dir` is any node of the tenant.
     pub(crate) fn store_keeps(&self, dir: NodeId, key: &Key) -> Result<bool> {
-        let tenant = &self.records.tenant_epoch_of(dir)?.tenant;
+        let tenant = &self.base.tenant_epoch_of(dir)?.tenant;
         if let Some(outline) = self.outline_with_pins.get() {
             return Ok(outline.has_pin_at_or_below(tenant, key));
         }
@@ -38,12 +38,12 @@ impl StandInTransfer {
     /// Whether the missing drive has a pinned value with this name.
     pub(crate) fn drive_has_pin(&self, dir: NodeId, name: &[u8]) -> Result<bool> {
         let Some(outline) = self.outline_with_pins.get() else { return Ok(false) };
-        Ok(outline.has_pin_at(&self.records.tenant_epoch_of(dir)?.tenant, &self.key_below(dir, name)?))
+        Ok(outline.has_pin_at(&self.base.tenant_epoch_of(dir)?.tenant, &self.key_below(dir, name)?))
     }
 
     /// Notes what a program is about to be told of a key. `dir` is any node of its tenant.
     pub(crate) fn note_absent(&self, dir: NodeId, key: &Key, absence: Absence) -> Result<()> {
-        let tenant = &self.records.tenant_epoch_of(dir)?.tenant;
+        let tenant = &self.base.tenant_epoch_of(dir)?.tenant;
         if self.real_store_lacks(dir, key, absence) {
             return Ok(());
         }

@@ -75,7 +75,7 @@ impl StandInTransfer {
     }
 
     pub(in crate::store) fn read_initial_directory_settings(&self, id: NodeId) -> Option<DirectorySettings> {
-        if id != ROOT && self.records.is_directory_without_record(id) {
+        if id != ROOT && self.base.node(id).is_implied_directory {
             return None;
         }
         let text = self
@@ -86,7 +86,7 @@ impl StandInTransfer {
     }
 
     fn key_below_tenant(&self, id: NodeId) -> Result<String> {
-        if id == ROOT || self.records.is_tenant_dir(id) {
+        if id == ROOT || self.base.node(id).is_tenant_dir {
             return Ok(String::new());
         }
         Ok(crate::percent::encode(self.base.index.lock().key_of(id.slot())?.as_bytes()))
@@ -100,8 +100,8 @@ impl StandInTransfer {
     ) -> Result<T> {
         if id == ROOT {
             work(self.base.disk.tenants_dir().as_fd())
-        } else if self.records.is_tenant_dir(id) {
-            self.records.tenant_epoch_of(id)?.top.with(|top| work(top.as_fd()))
+        } else if self.base.node(id).is_tenant_dir {
+            self.base.tenant_epoch_of(id)?.top.with(|top| work(top.as_fd()))
         } else {
             work(self.attributes.open_record_for_attributes(id)?.ok_or_else(Error::no_key)?.as_fd())
         }

@@ -290,9 +290,9 @@ impl StandInTransfer {
                 continue;
             };
             let mut children = if room > 0 { self.base.index.subdirectories(id) } else { Vec::new() };
-            children.retain(|child| !self.records.is_directory_without_record(*child));
+            children.retain(|child| !self.base.node(*child).is_implied_directory);
             if id != ROOT
-                && let Ok(tenant_epoch) = self.records.tenant_epoch_of(id)
+                && let Ok(tenant_epoch) = self.base.tenant_epoch_of(id)
             {
                 let tenants_room =
                     room_by_tenant.entry(tenant_epoch.number).or_insert(limits::MIN_EMPTY_DIRECTORIES_KEPT);
@@ -311,7 +311,7 @@ impl StandInTransfer {
         if self.base.index.lock().pinned_bytes() == 0 {
             return pins;
         }
-        for id in self.base.index.nodes_where(|node| node.pinned).filter(|id| self.records.is_pinned(*id)) {
+        for id in self.base.index.nodes_where(|node| node.pinned).filter(|id| self.base.node(*id).is_pinned) {
             let Ok((tenant_epoch, place)) = self.records.tenant_epoch_and_record_path(id) else { continue };
             let digest = |path| pin_digest(&tenant_epoch.tenant, path);
             pins.extend(place.key.prefixes().map(digest));
@@ -390,13 +390,13 @@ impl StandInTransfer {
 
     /// Finds the node of a path from the root, whose names are percent-encoded as in an [`Outline`].
     pub(in crate::store) fn node_of_path(&self, path: &str) -> Option<NodeId> {
-        path.split('/').skip(1).try_fold(ROOT, |dir, name| self.records.child(dir, &decode(name.as_bytes())?))
+        path.split('/').skip(1).try_fold(ROOT, |dir, name| self.base.child(dir, &decode(name.as_bytes())?))
     }
 
     /// The parent's node and the decoded last name of a percent-encoded path from the root, if the parent exists.
     pub(in crate::store) fn parent_and_name_of_path(&self, path: &str) -> Option<(NodeId, Vec<u8>)> {
         let (above, name) = path.rsplit_once('/')?;
         let parent = self.node_of_path(above)?;
-        self.records.is_directory(parent).then_some((parent, decode(name.as_bytes())?))
+        self.base.node(parent).is_directory.then_some((parent, decode(name.as_bytes())?))
     }
 }

@@ -30,7 +30,7 @@ impl StandInTransfer {
         if !opening.has_current_values || is_temporary_name(name) {
             return Ok(());
         }
-        let tenant_epoch = self.records.tenant_epoch_of(dir)?;
+        let tenant_epoch = self.base.tenant_epoch_of(dir)?;
         let tenant = &tenant_epoch.tenant;
         let key = self.key_below(dir, name)?;
         let Some(file) = self.open_real_store_record(dir, &key, RecordKind::File)? else { return Ok(()) };
@@ -62,7 +62,7 @@ impl StandInTransfer {
         key: &Key,
         file: &File,
     ) -> Result<Option<RecordKind>> {
-        let tenant_epoch = self.records.tenant_epoch_of(dir)?;
+        let tenant_epoch = self.base.tenant_epoch_of(dir)?;
         let digest = Digest::of(&tenant_epoch.tenant, key.as_bytes(), RecordKind::File);
         let judged =
             validate_record_file(file, os::stat(file)?, &tenant_epoch.tenant, tenant_epoch.epoch, digest)?;

@@ -22,7 +22,7 @@ use crate::store::space::lifetimes::retention::unexpired_retention_end;
 impl StandInTransfer {
     /// Makes a directory that this stand-in store lacks, if the real store has its record.
     pub(crate) fn make_directory_if_in_real_store(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        let is_missing = || self.records.child(parent, name).is_none();
+        let is_missing = || self.base.child(parent, name).is_none();
         let Some(opening) = self.base.disk.health().opening.get().filter(|_| is_missing()) else {
             return Ok(());
         };
@@ -30,7 +30,7 @@ impl StandInTransfer {
             return Ok(());
         }
         let key = self.key_below(parent, name)?;
-        if self.was_told_absent(&self.records.tenant_epoch_of(parent)?.tenant, &key, RecordKind::Directory) {
+        if self.was_told_absent(&self.base.tenant_epoch_of(parent)?.tenant, &key, RecordKind::Directory) {
             return Ok(());
         }
         let Some(record) = self.open_real_store_record(parent, &key, RecordKind::Directory)? else {
@@ -54,7 +54,7 @@ impl StandInTransfer {
     /// Recreates a missing directory that is still in use. If the real store lacks it, it gets its parent's owner and mode.
     pub(crate) fn recreate_directory_still_in_use(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         self.make_directory_if_in_real_store(parent, name)?;
-        match self.records.child(parent, name) {
+        match self.base.child(parent, name) {
             Some(_) => Ok(()),
             None => self.namespace.make_dir_without_record(parent, name).map(drop),
         }
@@ -105,7 +105,7 @@ impl StandInTransfer {
         if self.open_real_store_record(dir, key, RecordKind::File)?.is_none() {
             return Ok(());
         }
-        match opening.list_key_as_superseded(&self.records.tenant_epoch_of(dir)?.tenant, key) {
+        match opening.list_key_as_superseded(&self.base.tenant_epoch_of(dir)?.tenant, key) {
             // The list of absent names still holds for as long as the mount lives.
             Err(e) if e.kind() == Kind::NoSpace => Ok(()),
             listed => listed,
@@ -147,7 +147,7 @@ impl StandInTransfer {
         kind: RecordKind,
     ) -> Result<Option<File>> {
         let Some((epoch, shards)) = self.open_real_store_epoch_dir(dir)? else { return Ok(None) };
-        let digest = Digest::of(&self.records.tenant_epoch_of(dir)?.tenant, key.as_bytes(), kind);
+        let digest = Digest::of(&self.base.tenant_epoch_of(dir)?.tenant, key.as_bytes(), kind);
         epoch.open_file(format!("{}/{digest}", shards.path(digest)), OpenFor::Read)
     }
 
@@ -157,7 +157,7 @@ impl StandInTransfer {
         let Some(((shards, removed), top)) = layout.zip(self.open_real_store_tenant_dir(id)?) else {
             return Ok(None);
         };
-        let epoch = removed.epoch_of(&self.records.tenant_epoch_of(id)?.tenant);
+        let epoch = removed.epoch_of(&self.base.tenant_epoch_of(id)?.tenant);
         Ok(top.open_dir_if_any(epoch.to_string())?.map(|dir| (dir, *shards)))
     }
 
@@ -167,7 +167,7 @@ impl StandInTransfer {
             return Ok(None);
         };
         let tenants = opening.path.join(layout::DATA).join(layout::TENANTS);
-        match Dir::open_root(&tenants.join(self.records.tenant_epoch_of(id)?.tenant.as_str())) {
+        match Dir::open_root(&tenants.join(self.base.tenant_epoch_of(id)?.tenant.as_str())) {
             Err(e) if e.kind() == Kind::NotFound => Ok(None),
             opened => opened.map(Some),
         }

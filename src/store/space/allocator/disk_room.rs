@@ -302,7 +302,7 @@ impl SpaceAllocator {
 
     /// Removes the empty shard directories of all tenants, and returns their number.
     fn remove_empty_shard_directories(&self) -> usize {
-        let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
+        let tenant_epochs = self.base.tenant_epochs_in(&Scope::Global);
         let removed = |removed: Result<bool>| usize::from(removed.is_ok_and(|there| there));
         self.base.disk.open_shard_dir_cache().close_all();
         let mut pruned = 0;

@@ -18,6 +18,13 @@ use crate::store::space::meter::verdict::{
 
 pub use crate::store::base::disk::allocation::Allocation;
 
+/// Where a value is written.
+#[derive(Clone, Copy)]
+pub(crate) enum Written {
+    Staged,
+    InPlace,
+}
+
 /// The bytes to which a staged value of this owner is about to grow.
 #[derive(Clone, Copy)]
 pub(crate) struct StagedGrowth {
@@ -65,7 +72,7 @@ impl SpaceAllocator {
         let most_bytes = self.max_bytes_for_in_place_edit(id);
         // An administrator's pins have no limit, but the value must stay clear of the size at which it would be evicted.
         let is_above_pin_limit = self.quotas.check_pin_limit_for_growth(id, attr.uid, bytes).is_err()
-            || bytes > most_bytes / 10 * 9 && self.records.is_pinned(id);
+            || bytes > most_bytes / 10 * 9 && self.base.node(id).is_pinned;
         FileGrowthFacts {
             is_edited: true,
             is_above_pin_limit,
@@ -163,15 +170,14 @@ impl SpaceAllocator {
         &self,
         id: NodeId,
         attr: &Attr,
-        is_edited: bool,
+        written: Written,
         range: Allocation,
     ) -> Result<()> {
         let tenant = self.base.index.lock().get(id)?.tenant;
         let bytes = range.max_allocated_bytes_after(attr);
-        let growth = if is_edited {
-            self.growth_facts_of_edit(id, attr, bytes)
-        } else {
-            self.growth_facts_of_staged_value(bytes)
+        let growth = match written {
+            Written::InPlace => self.growth_facts_of_edit(id, attr, bytes),
+            Written::Staged => self.growth_facts_of_staged_value(bytes),
         };
         let more = range.max_added_bytes(attr);
         self.require_growth_allowed(
@@ -236,18 +242,19 @@ impl SpaceAllocator {
     }
 
     /// Checks that a value edited in place may be written in `range`. A tenant that never evicts is granted the room first.
-    pub(crate) fn grant_and_check_edit_growth(
+    /// If the value `is_short_of_room`, a write is also refused after which its close would exceed a quota.
+    pub(crate) fn check_space_for_edit(
         &self,
         id: NodeId,
         file: &File,
         range: Range<u64>,
+        is_short_of_room: bool,
     ) -> Result<()> {
+        if is_short_of_room {
+            let grown = allocated_bytes_after_extension(&os::stat(file)?, range.clone());
+            self.require_edited_size_within_quota(id, grown)?;
+        }
         let is_granted = self.grant_space_up_to_offset(id, file, range.end)?;
         self.check_edit_growth_or_evict_value(id, file, range, is_granted)
-    }
-
-    /// Fails if a value that is edited in place would exceed a quota at its close, after a write in `range`.
-    pub(crate) fn require_edit_within_quota(&self, id: NodeId, file: &File, range: Range<u64>) -> Result<()> {
-        self.require_edited_size_within_quota(id, allocated_bytes_after_extension(&os::stat(file)?, range))
     }
 }

@@ -44,18 +44,13 @@ fn round_up_to_block_size(bytes: u64) -> u64 {
 }
 
 impl SpaceAllocator {
-    /// Returns whether a node's tenant never evicts, so that space must be promised to its file before the file grows.
-    pub(crate) fn must_reserve_before_growth(&self, id: NodeId) -> bool {
-        self.base.index.lock().is_never_evicted(id)
-    }
-
     /// Promises disk space to a file that is open for writing: enough to reach offset `end`, or the file's current length
     /// if that is more. Returns `false`, and grants nothing, unless the file's tenant is one that never evicts.
     ///
     /// # Errors
     /// [`Kind::TenantQuota`]; [`Kind::NoSpace`] where the store or its disk has no room.
     pub(crate) fn grant_space_up_to_offset(&self, id: NodeId, file: &File, end: u64) -> Result<bool> {
-        if !self.must_reserve_before_growth(id) {
+        if !self.base.node(id).never_evicts {
             return Ok(false);
         }
         let attr = os::stat(file)?;
@@ -81,7 +76,7 @@ impl SpaceAllocator {
     /// Promises a new, empty file room for one more key and one block for its record. A file that will replace a value is
     /// admitted even if there is no room, with no bytes promised, because O_TRUNC must be able to free space.
     pub(in crate::store) fn grant_space_for_new_file(&self, id: NodeId) -> Result<()> {
-        if !self.must_reserve_before_growth(id) {
+        if !self.base.node(id).never_evicts {
             return Ok(());
         }
         let index = self.base.index.lock();
@@ -105,7 +100,7 @@ impl SpaceAllocator {
         size_bytes: u64,
         truncate: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        if !self.must_reserve_before_growth(id) {
+        if !self.base.node(id).never_evicts {
             return truncate();
         }
         if size_bytes >= os::stat(file)?.size_bytes {
@@ -143,7 +138,7 @@ impl SpaceAllocator {
         file: &File,
         before: &Attr,
     ) -> Result<Option<Reservation<'_>>> {
-        if !self.must_reserve_before_growth(id) {
+        if !self.base.node(id).never_evicts {
             return Ok(None);
         }
         let allocated = os::stat(file)?.allocated_bytes();

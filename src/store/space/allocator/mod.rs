@@ -13,7 +13,6 @@ use std::sync::{Arc, Once};
 use std::time::Instant;
 
 use crate::store::base::Base;
-use crate::store::records::Records;
 use crate::store::space::evictor::Evictor;
 use crate::store::space::meter::SpaceMeter;
 use crate::store::space::quotas::Quotas;
@@ -31,14 +30,12 @@ pub(crate) struct SpaceAllocator {
     evictor: Arc<Evictor>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
-    records: Arc<Records>,
     base: Arc<Base>,
 }
 
 impl SpaceAllocator {
     pub(in crate::store) fn new(
         base: &Arc<Base>,
-        records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         evictor: &Arc<Evictor>,
@@ -51,7 +48,6 @@ impl SpaceAllocator {
             evictor: Arc::clone(evictor),
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
-            records: Arc::clone(records),
             base: Arc::clone(base),
         }
     }

@@ -17,7 +17,7 @@ impl Evictor {
         if !self.lifetimes.ttl_tracking_state().is_any_ttl_in_use() {
             return Ok(());
         }
-        match self.records.child(parent, name).filter(|id| self.lifetimes.has_expired(*id)) {
+        match self.base.child(parent, name).filter(|id| self.lifetimes.has_expired(*id)) {
             Some(id) => self.evict(id, Reason::Expired).map(drop),
             None => Ok(()),
         }

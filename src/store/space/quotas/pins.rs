@@ -162,7 +162,7 @@ impl Quotas {
     /// Fails with [`Kind::TenantQuota`] if a value was unpinned because an edit grew it past the bytes that its tenant
     /// may pin.
     pub(in crate::store) fn fail_if_growth_cost_value_its_pin(&self, id: NodeId) -> Result<()> {
-        if self.base.writes.was_unpinned_for_growth(id) && !self.records.is_pinned(id) {
+        if self.base.writes.was_unpinned_for_growth(id) && !self.base.node(id).is_pinned {
             let sentence =
                 "the value has grown past its tenant's limit for pins: it is kept, but no longer pinned";
             return Err(Error::new(Kind::TenantQuota, sentence));

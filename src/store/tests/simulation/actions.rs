@@ -228,7 +228,7 @@ impl World<'_> {
                 // Reference some directories, as a bind mount does. A removal that keeps them reuses their nodes.
                 let held = self.kept_dirs.iter().step_by(2).filter_map(|dir| node(&store, dir).ok());
                 let held: Vec<_> = held
-                    .filter(|id| store.records.is_directory(*id) && store.tree.add_reference(*id).is_ok())
+                    .filter(|id| store.node(*id).is_directory && store.tree.add_reference(*id).is_ok())
                     .collect();
                 store.remover.accept_removal(&removal);
                 self.pending.push(removal);
@@ -380,7 +380,6 @@ impl World<'_> {
 /// Returns the names of the user extended attributes on a tenant's epoch directory.
 pub(super) fn epoch_attributes(store: &Store, name: &str) -> Vec<String> {
     let listed = store
-        .records
         .tenant_epoch(&tenant(name))
         .and_then(|tenant_epoch| tenant_epoch.dir.with(|dir| os::xattr_list(dir)));
     listed.unwrap_or_default().into_iter().filter(|name| name.starts_with("user.")).collect()
@@ -390,7 +389,7 @@ pub(super) fn epoch_attributes(store: &Store, name: &str) -> Vec<String> {
 fn miss_in_stand_in(store: &std::sync::Arc<crate::store::Store>, path: &Path) -> Result<()> {
     let id = node(store, path)?;
     let identity = store.tree.tenant_key_and_record_location(id)?;
-    let is_unevictable = store.records.is_pinned(id) || store.index.lock().is_never_evicted(id);
+    let is_unevictable = store.node(id).is_pinned || store.index.lock().is_never_evicted(id);
     let dir = tempfile::tempdir().unwrap();
     let mut names = AbsentNames::read(dir.path().into()).unwrap();
     names.note(&identity.tenant, &identity.key, Absence::Missed).unwrap();

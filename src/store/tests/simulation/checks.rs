@@ -145,7 +145,7 @@ impl World<'_> {
 
     pub(super) fn read_accounts(&self) -> BTreeMap<&'static str, Account> {
         let account = |name: &'static str| {
-            let number = self.store().records.tenant_epoch(&tenant(name)).ok()?.number;
+            let number = self.store().tenant_epoch(&tenant(name)).ok()?.number;
             let index = self.store().index.lock();
             let attached = index
                 .linked_slots()
@@ -599,7 +599,6 @@ impl World<'_> {
     pub(super) fn retained(&self, name: Option<&str>) -> Usage {
         let number = name.map(|name| {
             self.store()
-                .records
                 .tenant_epoch(&tenant(name))
                 .map_or(TenantNumber::NONE, |tenant_epoch| tenant_epoch.number)
         });
@@ -743,7 +742,7 @@ fn read_tree(store: &Store, dir: NodeId, at: Path, tree: &mut Tree) -> Result<()
             RecordKind::Symlink => Entry::Link(content(&opened)),
             _ => Entry::Value(Value {
                 bytes: content(&opened).into(),
-                pinned: store.records.is_pinned(entry.node),
+                pinned: store.node(entry.node).is_pinned,
                 retained: store
                     .lifetimes
                     .retention_seconds_left(entry.node)

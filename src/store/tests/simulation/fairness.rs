@@ -22,7 +22,7 @@ pub(super) struct LaterPuts {
 impl LaterPuts {
     /// Starts the competing puts. `None` if the tenant is missing or a quota is exceeded, which a put need not fix.
     pub(super) fn start(store: &Arc<Store>, name: &str) -> Option<LaterPuts> {
-        let tenant_epoch = store.records.tenant_epoch(&tenant(name)).ok()?;
+        let tenant_epoch = store.tenant_epoch(&tenant(name)).ok()?;
         free_bytes(store, &tenant_epoch)?;
         let has_taken_room = Arc::new(AtomicBool::new(false));
         let taken = Arc::clone(&has_taken_room);

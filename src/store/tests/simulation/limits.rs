@@ -269,7 +269,6 @@ impl World<'_> {
             }
             let number = self
                 .store()
-                .records
                 .tenant_epoch(&crate::store::tests::tenant(name))
                 .map_err(|e| e.to_string())?
                 .number;

@@ -66,12 +66,12 @@ impl World<'_> {
             // A plain tenant keeps its files as ext4 does, and a checksum is verified only at a later open.
             if store.horizon.was_created_before_last_sync(&file)
                 || is_marked_synced(&file).unwrap()
-                || store.tree.is_plain(id)
+                || store.node(id).is_plain
                 || record.checksum.is_some()
             {
                 continue;
             }
-            require!(!store.records.is_pinned(id), "a pinned value is not on the disk: {path:?}");
+            require!(!store.node(id).is_pinned, "a pinned value is not on the disk: {path:?}");
             if attr.size_bytes > 0 && file.write_all_at(b"?", 0).is_ok() {
                 os::set_times(&file, SetTime::Keep, SetTime::At(attr.mtime)).unwrap();
             }

@@ -275,7 +275,7 @@ impl World<'_> {
     fn borrow(&mut self, id: NodeId, tenant: &'static str) -> Result<bool> {
         let store = Arc::clone(self.store());
         let through = crate::os::Handles::on(store.disk.data_dir());
-        let file = match store.records.save_descriptors_passed_flag().and_then(|()| {
+        let file = match store.reader.save_descriptors_passed_flag().and_then(|()| {
             store.reader.open_value_to_pass_to_client(id, None, &through, false, |_, _| Ok(()))
         }) {
             Err(e) if e.kind() == Kind::Unsupported => return Ok(false),

@@ -142,7 +142,7 @@ impl World<'_> {
                 (attr.ino, os::unlinked_bytes(&*it.file).min(attr.size_bytes))
             };
             let held: u64 = counted.map(inode).collect::<std::collections::HashMap<_, _>>().values().sum();
-            let open = store.records.tenant_epoch(&tenant(name)).map_or(0, |tenant_epoch| {
+            let open = store.tenant_epoch(&tenant(name)).map_or(0, |tenant_epoch| {
                 store.index.lock().open_bytes.total_bytes_of_tenant(tenant_epoch.number)
             });
             require!(

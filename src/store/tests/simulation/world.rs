@@ -141,7 +141,7 @@ impl<'a> World<'a> {
         .unwrap();
         let settings = StoreSettings { quota, durability, checksum, policy, keep_awake: false, ..base };
         let store = open_pending(&disk.store(), &settings, &[]).unwrap();
-        for name in TENANTS.into_iter().filter(|name| store.records.tenant_epoch(&tenant(name)).is_err()) {
+        for name in TENANTS.into_iter().filter(|name| store.tenant_epoch(&tenant(name)).is_err()) {
             store.make_own_tenant(name.as_bytes(), 0o755).unwrap();
         }
         let mut world = World {
@@ -206,9 +206,7 @@ impl<'a> World<'a> {
     }
 
     pub(super) fn has_unnamed_writer(&self, writer: usize) -> bool {
-        self.writers[writer]
-            .as_ref()
-            .is_some_and(|writer| !self.store().tree.is_visible_or_staged_in_directory(writer.staged.node()))
+        self.writers[writer].as_ref().is_some_and(|writer| !self.store().node(writer.staged.node()).is_named)
     }
 
     /// Whether a pending removal covers the tenant.
@@ -390,13 +388,13 @@ impl<'a> World<'a> {
 
     /// The path that a staged value would get now; `None` if its directory is gone.
     fn path_of(&self, staged: &Staged, tenant: &'static str) -> Option<Path> {
-        let (parent, name) = self.store().records.last_parent_and_name(staged.node()).ok()?;
+        let (parent, name) = self.store().last_parent_and_name(staged.node()).ok()?;
         let dir = self
             .store()
             .tree
             .tenant_key_and_record_location(parent)
             .ok()
-            .filter(|_| self.store().tree.is_visible_or_staged_in_directory(parent))?;
+            .filter(|_| self.store().node(parent).is_named)?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Some(Path { tenant, key: text(dir.key.as_bytes()) }.join(&text(&name)))
     }
@@ -445,7 +443,6 @@ impl<'a> World<'a> {
     pub(super) fn moving_tenant(&self) -> Option<&'static str> {
         let is_moving = |name| {
             self.store()
-                .records
                 .tenant_epoch(&tenant(name))
                 .is_ok_and(|tenant_epoch| tenant_epoch.relocation.has_unfinished_directory_rename())
         };

@@ -76,14 +76,14 @@ impl AttributeWriter {
     /// [`AttributeWriter::set_attr`] for a program's chmod or chown. No power loss opens a tenant again, and no failed drive
     /// a directory or a value.
     pub(crate) fn set_permissions_for_client(&self, id: NodeId, set: &SetAttr) -> Result<()> {
-        if !self.records.is_tenant_dir(id) && !self.may_drive_undo_permissions(id)? {
+        if !self.base.node(id).is_tenant_dir && !self.may_drive_undo_permissions(id)? {
             return self.set_attr(id, set);
         }
         crate::at_once::require_blocking_allowed("a sync")?;
         self.set_attr(id, set)?;
         match self.open_record_for_attributes(id)? {
             Some(record) => os::sync_file(&record),
-            None => self.records.tenant_epoch_of(id)?.top.with(|top| os::sync_file(top)),
+            None => self.base.tenant_epoch_of(id)?.top.with(|top| os::sync_file(top)),
         }
     }
 
@@ -93,18 +93,18 @@ impl AttributeWriter {
             return Ok(false);
         }
         let is_on_disk = |record: File| self.base.horizon.was_created_before_last_sync(&record);
-        Ok(self.records.is_directory(id) || self.open_record_for_attributes(id)?.is_some_and(is_on_disk))
+        Ok(self.base.node(id).is_directory || self.open_record_for_attributes(id)?.is_some_and(is_on_disk))
     }
 
     /// Reads a short attribute that the mount keeps on the directory of a node's tenant.
     pub(crate) fn read_tenant_dir_xattr(&self, id: NodeId, name: &str) -> Result<Option<Vec<u8>>> {
-        self.records.tenant_epoch_of(id)?.top.with(|top| os::xattr_get(top, name, 8))
+        self.base.tenant_epoch_of(id)?.top.with(|top| os::xattr_get(top, name, 8))
     }
 
     /// Durably sets or removes an attribute that [`AttributeWriter::read_tenant_dir_xattr`] reads.
     pub(crate) fn set_tenant_dir_xattr(&self, id: NodeId, name: &str, value: Option<&[u8]>) -> Result<()> {
         crate::at_once::require_blocking_allowed("a sync")?;
-        let tenant_epoch = self.records.tenant_epoch_of(id)?;
+        let tenant_epoch = self.base.tenant_epoch_of(id)?;
         tenant_epoch.top.with(|top| {
             match value {
                 Some(value) => os::xattr_set(top, name, value, XattrMode::Set)?,
@@ -127,7 +127,7 @@ impl AttributeWriter {
 
     /// Sets, durably, whether removals keep a tenant's directories.
     pub(crate) fn set_removals_keep_directories(&self, tenant_dir: NodeId, keeps: bool) -> Result<()> {
-        if !self.records.is_tenant_dir(tenant_dir) {
+        if !self.base.node(tenant_dir).is_tenant_dir {
             let why = format!("only a tenant's directory has {KEEP_DIRECTORIES_XATTR}");
             return Err(Error::new(Kind::NotPermitted, why));
         }
@@ -144,7 +144,7 @@ impl AttributeWriter {
         let mut attr = if id == crate::store::base::index::ROOT {
             set_root_or_tenant_dir_attr(self.base.disk.tenants_dir(), set)?
         } else if self.base.index.lock().is_tenant_dir(id.slot()) {
-            self.records.tenant_epoch_of(id)?.top.with(|top| set_root_or_tenant_dir_attr(top, set))?
+            self.base.tenant_epoch_of(id)?.top.with(|top| set_root_or_tenant_dir_attr(top, set))?
         } else {
             if set.mode.or(set.uid).or(set.gid).is_some() {
                 self.mover.create_missing_subdirectory_records(id)?;
@@ -211,7 +211,7 @@ impl AttributeWriter {
 
     /// Pins and syncs a value, with no deadline, or ends both its pin and any temporary protection from eviction.
     pub(crate) fn set_pinned(&self, id: NodeId, pinned: bool) -> Result<()> {
-        let tenant_epoch = self.records.tenant_epoch_of(id)?;
+        let tenant_epoch = self.base.tenant_epoch_of(id)?;
         self.change_value_record_under_lock(
             id,
             "only values can be pinned, not directories",
@@ -357,7 +357,7 @@ impl AttributeWriter {
                 // inode or takes a block. If the space is refused, the old time to live is restored.
                 let grown = os::stat(file)?.allocated_bytes().saturating_sub(before);
                 let reserved =
-                    self.quotas.reserve_for_attributes(self.records.tenant_epoch_of(id)?.number, grown);
+                    self.quotas.reserve_for_attributes(self.base.tenant_epoch_of(id)?.number, grown);
                 let _reservation =
                     reserved.or_else(|refusal| write_per_key_ttl(file, old).and(Err(refusal)))?;
                 self.meter.recount(id, file)?;

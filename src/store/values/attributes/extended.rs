@@ -5,7 +5,8 @@ use std::fs::File;
 use super::AttributeWriter;
 use crate::error::{Error, Result};
 use crate::os::XattrMode;
-use crate::store::base::index::NodeId;
+use crate::os::acl::Acl;
+use crate::store::base::index::{NodeId, ROOT};
 use crate::store::space::quotas::reservation::{Reservation, SpaceRequest};
 
 impl AttributeWriter {
@@ -27,7 +28,7 @@ impl AttributeWriter {
     fn reserve_space_for_xattr(&self, id: NodeId, value: &[u8]) -> Result<Reservation<'_>> {
         let bytes = (value.len() as u64).next_multiple_of(4096);
         let needs = SpaceRequest { bytes, key: false, is_content: false };
-        self.allocator.reserve(&*self.records.tenant_epoch_of(id)?, needs, Some(id))
+        self.allocator.reserve(&*self.base.tenant_epoch_of(id)?, needs, Some(id))
     }
 
     /// Writes an extended attribute to a file, without updating the store's usage. Fails with
@@ -41,5 +42,30 @@ impl AttributeWriter {
     ) -> Result<()> {
         let (name, value) = attribute;
         self.base.disk.write_attribute(file, name, value, mode)
+    }
+
+    /// Runs `change` on a key's record, and makes removals in its tenant wait meanwhile. `None` if the node has no record.
+    pub(crate) fn change_record_blocking_removals<T>(
+        &self,
+        id: NodeId,
+        change: impl FnOnce() -> Result<T>,
+    ) -> Result<Option<T>> {
+        if id == ROOT || self.base.node(id).is_tenant_dir {
+            return Ok(None);
+        }
+        self.mover.ensure_record(id)?;
+        let tenant_epoch = self.base.tenant_epoch_of(id)?;
+        let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
+        change().map(Some)
+    }
+
+    /// Notes that a key or a subdirectory is about to get an ACL.
+    pub(crate) fn note_acl(&self, id: NodeId, acl: &Acl) -> Result<()> {
+        self.base.disk.mark_store_as_having_acls();
+        if self.base.node(id).is_directory && !acl.is_trivial() {
+            // An ACL can exclude anybody but the owner.
+            self.records.note_denied_bits(id, 0o077)?;
+        }
+        Ok(())
     }
 }

@@ -80,7 +80,7 @@ impl AttributeWriter {
     fn inherit_protection(&self, tenant_epoch: &TenantEpoch, change: KeyChange<'_>) -> Result<()> {
         let KeyChange { id, old, new, target } = change;
         let Some(target) = target.filter(|_| old.kind == RecordKind::File) else { return Ok(()) };
-        let is_pinned = self.records.is_pinned(target);
+        let is_pinned = self.base.node(target).is_pinned;
         let must_last = is_pinned || self.records.is_synced(tenant_epoch, new)?;
         if !must_last && self.base.index.lock().retained_until(target).is_none() {
             return Ok(());

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use super::ValueEditor;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
+use crate::key::is_temporary_name;
 use crate::os::OpenFor;
 use crate::os::{self, Attr};
 use crate::store::base::disk::checksum::{ChecksumBeforeEdit, ChecksumComputedWithoutLock, StatedChecksum};
@@ -183,7 +184,7 @@ impl ValueEditor {
         if self.allocator.evict_if_grown_past_quota(id, os::stat(file)?.allocated_bytes()) {
             return Ok(());
         }
-        if (self.records.is_pinned(id) || self.lifetimes.retention_seconds_left(id).is_some())
+        if (self.base.node(id).is_pinned || self.lifetimes.retention_seconds_left(id).is_some())
             && let Err(e) = self.attributes.unpin_and_fail_if_over_pin_limit(id, file)
         {
             log::debug!("a value lost its pin after its last close: {e}");
@@ -278,5 +279,12 @@ impl ValueEditor {
         self.allocator.require_edited_value_within_quota(id)?;
         self.allocator.require_edited_size_within_quota(id, os::stat(file)?.allocated_bytes())?;
         self.attributes.unpin_and_fail_if_over_pin_limit(id, file)
+    }
+
+    /// Whether an edit that writes over content needs a sync, since a failing drive could bring that content back. A
+    /// temporary file is no value yet, and an engine that writes it in layers must not wait for a sync of each.
+    pub(crate) fn must_sync_overwrite(&self, id: NodeId) -> bool {
+        self.base.horizon.may_lose_changes_with_drive()
+            && self.base.last_parent_and_name(id).is_ok_and(|(_, name)| !is_temporary_name(&name))
     }
 }

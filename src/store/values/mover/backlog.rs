@@ -28,7 +28,7 @@ impl RecordMover {
         dir: NodeId,
         name: &[u8],
     ) -> Option<WorkBeforeMkdirOrRename> {
-        let tenant_epoch = self.records.tenant_epoch_of(dir).ok().filter(|tenant_epoch| {
+        let tenant_epoch = self.base.tenant_epoch_of(dir).ok().filter(|tenant_epoch| {
             self.is_blocked_by_directory_rename(tenant_epoch, EntryName { dir, name }, RecordKind::Directory)
         })?;
         Some(WorkBeforeMkdirOrRename { attached: Vec::new(), relocating: Some(tenant_epoch) })
@@ -41,24 +41,22 @@ impl RecordMover {
         to: EntryName<'_>,
         exchanges: bool,
     ) -> Option<WorkBeforeMkdirOrRename> {
-        let tenant_epoch = self.records.tenant_epoch_of(from.dir).ok()?;
+        let tenant_epoch = self.base.tenant_epoch_of(from.dir).ok()?;
         let is_relocating = tenant_epoch.relocation.has_unfinished_directory_rename();
         if !is_relocating && self.records.attached_legacy_dir().is_none()
-            || self.records.tenant_epoch_of(to.dir).ok()?.number != tenant_epoch.number
+            || self.base.tenant_epoch_of(to.dir).ok()?.number != tenant_epoch.number
         {
             return None;
         }
-        let moved = [
-            self.records.child(from.dir, from.name),
-            self.records.child(to.dir, to.name).filter(|_| exchanges),
-        ];
-        let must_follow = is_relocating && moved.iter().flatten().any(|id| self.records.is_directory(*id))
+        let moved =
+            [self.base.child(from.dir, from.name), self.base.child(to.dir, to.name).filter(|_| exchanges)];
+        let must_follow = is_relocating && moved.iter().flatten().any(|id| self.base.node(*id).is_directory)
             || [from, to]
                 .into_iter()
                 .any(|name| self.is_blocked_by_directory_rename(&tenant_epoch, name, RecordKind::File));
         let serves_attached = self.base.index.lock().attached.served.keys > 0;
         let may_be_attached = |id: &NodeId| {
-            serves_attached && (self.records.is_directory(*id) || self.records.is_attached(*id))
+            serves_attached && (self.base.node(*id).is_directory || self.records.is_attached(*id))
         };
         let attached: Vec<_> = moved.into_iter().flatten().filter(may_be_attached).collect();
         (must_follow || !attached.is_empty())
@@ -84,7 +82,7 @@ impl RecordMover {
         backlog: &mut WorkBeforeMkdirOrRename,
     ) -> Result<bool> {
         if let Some(id) = backlog.attached.pop() {
-            match self.records.is_directory(id) {
+            match self.base.node(id).is_directory {
                 true => backlog.attached.extend(self.mooncake_values_in_subtree(id)?),
                 false => self.ensure_record(id)?,
             }
@@ -110,7 +108,7 @@ impl RecordMover {
             }
             index.subtree(id, limits::RENAMED_ENTRIES)?
         };
-        nodes.retain(|id| !self.records.is_directory(*id) && self.records.is_attached(*id));
+        nodes.retain(|id| !self.base.node(*id).is_directory && self.records.is_attached(*id));
         Ok(nodes)
     }
 }

@@ -45,7 +45,7 @@ impl RecordMover {
     }
 
     pub(in crate::store) fn create_record_if_directory_lacks_one(&self, id: NodeId) -> Result<()> {
-        if self.records.is_directory_without_record(id) {
+        if self.base.node(id).is_implied_directory {
             self.open_or_create_directory_record(id).map(drop)
         } else {
             Ok(())

@@ -6,10 +6,11 @@ use super::ValueReader;
 use super::get::ReadFrom;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
-use crate::os::lending::ONLY_IDMAPPED_UID;
-use crate::os::{Attr, Handles};
+use crate::os::lending::{IdmapUserNamespace, ONLY_IDMAPPED_UID};
+use crate::os::{self, Attr, Handles, XattrMode};
 use crate::store::base::index::NodeId;
 use crate::store::base::policy::Opener;
+use crate::store::records::lending::DESCRIPTORS_PASSED_XATTR;
 use crate::store::refused_loans::FdPassingRefusalReason;
 
 impl ValueReader {
@@ -76,7 +77,7 @@ impl ValueReader {
 
     /// Counts a refusal to pass a record's descriptor to a client, for the tenant of a value or directory.
     pub(crate) fn count_refused_descriptor_request(&self, id: NodeId, why: FdPassingRefusalReason) {
-        if let Ok(tenant_epoch) = self.records.tenant_epoch_of(id) {
+        if let Ok(tenant_epoch) = self.base.tenant_epoch_of(id) {
             self.base.index.lock().traffic.count_refused_fd_passing(tenant_epoch.number, why);
         }
     }
@@ -89,5 +90,25 @@ impl ValueReader {
             drop(self.tree.attr(id));
         }
         drop(through.open(handle()));
+    }
+
+    /// Creates the private read-only mount for the descriptors passed to clients, and returns its file handle opener.
+    pub(crate) fn create_mount_for_client_fds(&self, users: &IdmapUserNamespace) -> Result<Handles> {
+        let why =
+            "the daemon cannot open the store's files by their handles, which needs CAP_DAC_READ_SEARCH";
+        let handles =
+            self.records.handle_opener_for_mount(users.open_in_idmapped_mount(self.base.disk.data_dir())?);
+        let handles = handles.ok_or_else(|| Error::new(Kind::Unsupported, why))?;
+        os::lending::require_idmap_blocks_file_leases(&handles, self.base.disk.staging()).map(|()| handles)
+    }
+
+    /// Records, for this and all later daemons, that descriptors are passed to clients. Call it before passing the first.
+    pub(crate) fn save_descriptors_passed_flag(&self) -> Result<()> {
+        if !self.records.may_have_passed_fds_to_clients() {
+            // No descriptor outlives a power loss, so the mark needs no sync.
+            os::xattr_set(self.base.disk.data_dir(), DESCRIPTORS_PASSED_XATTR, b"1", XattrMode::Set)?;
+            self.base.index.lock().loans.has_lent = true;
+        }
+        Ok(())
     }
 }

@@ -133,13 +133,6 @@ impl ValueReader {
         self.hits.count_hit_locked(index, locked.id, locked.place.name, value.attr.size_bytes);
     }
 
-    /// Returns whether a value is so large that deleting it takes milliseconds, since its cached pages are
-    /// dropped one by one.
-    pub(crate) fn is_slow_to_delete(&self, id: NodeId) -> bool {
-        const SLOW_DELETE_THRESHOLD_BYTES: u64 = 16 << 20;
-        self.base.index.lock().get(id).is_ok_and(|node| node.bytes() > SLOW_DELETE_THRESHOLD_BYTES)
-    }
-
     /// Returns whether changing this node is likely to block, because its record is not in the kernel's cache or
     /// another thread holds its key's lock.
     pub(crate) fn is_change_likely_to_block(&self, id: NodeId) -> bool {

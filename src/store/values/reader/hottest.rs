@@ -24,7 +24,7 @@ impl ValueReader {
     /// Lists all values below the directory `at`, starting with the one that would be evicted last. If `at` is a
     /// value, lists only that value.
     pub(crate) fn values_hottest_first(&self, at: NodeId) -> Vec<NodeId> {
-        if !self.records.is_directory(at) {
+        if !self.base.node(at).is_directory {
             return vec![at];
         }
         let below = |index: &Index, id, _| index.is_value_below(id, at).then_some(id);

@@ -272,6 +272,15 @@ impl Survivors {
         log::warn!("{sentence}");
         self.base.errors.note_error(sentence.to_owned());
     }
+
+    /// The bytes of deleted records that only descriptors passed to clients keep open: of one tenant, or for `None` of all.
+    pub(crate) fn deleted_bytes_open_in_clients(&self, tenant: Option<&Tenant>) -> u64 {
+        let kept_open = self.records.deleted_records_still_open().into_iter();
+        kept_open
+            .filter(|(_, of, _)| tenant.is_none() || of.as_ref() == tenant)
+            .map(|(.., bytes)| bytes)
+            .sum()
+    }
 }
 
 impl Survivor {

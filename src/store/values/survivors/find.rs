@@ -63,7 +63,7 @@ impl Survivors {
             .map_or(usize::MAX, |limit| limit as usize / 2);
         for (handle, name) in list.lent {
             let tenant_epoch =
-                Tenant::new(name.as_bytes()).and_then(|tenant| self.records.tenant_epoch(&tenant));
+                Tenant::new(name.as_bytes()).and_then(|tenant| self.base.tenant_epoch(&tenant));
             let handle = FileHandle::from_bytes(&handle);
             let tenant = tenant_epoch.map_or(TenantNumber::NONE, |tenant_epoch| tenant_epoch.number);
             found.lent.push(MaybeOpenDeletedRecord { handle, tenant, node: NOWHERE });
@@ -156,7 +156,7 @@ impl Survivors {
         if found.files.is_empty() && found.lent.is_empty() {
             return;
         }
-        let live = self.records.tenant_epochs_in(&Scope::Global);
+        let live = self.base.tenant_epochs_in(&Scope::Global);
         let tenants: HashMap<_, _> = live
             .iter()
             .map(|tenant_epoch| {
@@ -231,7 +231,7 @@ impl Survivors {
         let attr = os::stat(file).ok().filter(|attr| attr.named)?;
         let Record { tenant, key, origin, kind, .. } = record_of(file)?;
         // Try several keys: the metadata may name a failed rename's target, or not yet reflect a directory's rename.
-        let renaming = self.records.tenant_epoch(&tenant).ok()?.relocation.current_rename_step();
+        let renaming = self.base.tenant_epoch(&tenant).ok()?.relocation.current_rename_step();
         let keys = [key].into_iter().chain(origin);
         let keys =
             keys.flat_map(|key| [renaming.as_ref().and_then(|it| it.apply(&key, kind)), Some(key)]).flatten();

@@ -9,7 +9,7 @@ use crate::os::{self, Attr, Timespec};
 use crate::store::base::index::check::IndexLockGuard;
 use crate::store::base::index::node::{INHERITED_NODE_REFCOUNT, KernelForgetStage};
 use crate::store::base::index::open_nodes::OpenGuard;
-use crate::store::base::index::{DirAttr, NOWHERE, NodeId, ROOT};
+use crate::store::base::index::{DirAttr, NodeId, ROOT};
 use crate::store::record_file::RecordPath;
 use crate::store::records::lookup::LockedKey;
 
@@ -151,11 +151,6 @@ impl KeyTree {
         index.replacement_of(id).filter(|now| index.linked(*now).is_ok() && !index.is_hidden_by_removal(*now))
     }
 
-    /// Returns whether a node is still in the index, because it has a name or is still referenced.
-    pub(crate) fn exists(&self, id: NodeId) -> bool {
-        self.base.index.lock().get(id).is_ok()
-    }
-
     /// Protects an open, empty value from eviction until a matching [`KeyTree::end_eviction_protection`]. Returns whether the
     /// value still has its name.
     pub(crate) fn protect_empty_value_from_eviction(&self, id: NodeId) -> bool {
@@ -165,20 +160,6 @@ impl KeyTree {
     /// Ends one [`KeyTree::protect_empty_value_from_eviction`].
     pub(crate) fn end_eviction_protection(&self, id: NodeId) {
         self.base.index.lock().end_open_value_protection(id);
-    }
-
-    /// Returns whether a node has a name: it is linked and no removal hides it, or it is staged under a directory.
-    pub(crate) fn is_visible_or_staged_in_directory(&self, id: NodeId) -> bool {
-        let index = self.base.index.lock();
-        index.get(id).is_ok_and(|n| match n.state {
-            crate::store::base::index::NodeState::Linked => !index.is_hidden_by_removal(id),
-            state => state == crate::store::base::index::NodeState::Pending && index.parent_of(n) != NOWHERE,
-        })
-    }
-
-    /// Returns whether a node is a value that has not been published.
-    pub(crate) fn is_unpublished_value(&self, id: NodeId) -> bool {
-        self.base.index.lock().get(id).is_ok_and(|n| n.state == crate::store::base::index::NodeState::Pending)
     }
 
     /// Updates a directory's times when a value is created in it. This cannot wait for the publication: the kernel
@@ -242,20 +223,9 @@ impl KeyTree {
         }
     }
 
-    /// Returns whether there are references to a node.
-    pub(crate) fn has_nonzero_refcount(&self, id: NodeId) -> bool {
-        self.base.index.lock().get(id).is_ok_and(crate::store::base::index::node::Node::is_referred_to)
-    }
-
     /// Releases `n` references to a node.
     pub(crate) fn release_references(&self, id: NodeId, n: u64) {
         self.base.index.lock().release(id, n);
-    }
-
-    /// Returns whether `dir` is the parent directory of a node.
-    pub(crate) fn is_entry_of(&self, id: NodeId, dir: NodeId) -> bool {
-        let index = self.base.index.lock();
-        index.get(id).is_ok_and(|node| index.parent_of(node) == dir)
     }
 
     /// A linked node's parent directory.
@@ -272,23 +242,23 @@ impl KeyTree {
         // During a removal no name is certain to stay absent, since the removal may recreate the tenant's
         // directories when it ends.
         let is_closed = self
-            .records
+            .base
             .tenant_epoch_of(parent)
             .is_ok_and(|tenant_epoch| tenant_epoch.fence.closed_towards().is_some());
         let hides_values = self.lifetimes.ttl_tracking_state().is_any_ttl_in_use()
             || self.base.disk.health().has_ever_failed();
-        !is_closed && (!hides_values || self.records.child(parent, name).is_none())
+        !is_closed && (!hides_values || self.base.child(parent, name).is_none())
     }
 
     /// The directory and name that a key has, or would have if it existed.
     pub(crate) fn parent_and_name_of_key(&self, tenant: &Tenant, key: &Key) -> Result<(NodeId, Box<[u8]>)> {
-        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        let tenant_epoch = self.base.tenant_epoch(tenant)?;
         self.base.index.lock().parent_and_name_for_key(tenant_epoch.number, key)
     }
 
     /// The directory node that holds a tenant's pathless keys, which no path can name.
     pub(crate) fn pathless_dir(&self, tenant: &Tenant) -> Result<NodeId> {
-        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        let tenant_epoch = self.base.tenant_epoch(tenant)?;
         Ok(self.base.index.lock().tenant(tenant_epoch.number).pathless)
     }
 
@@ -298,11 +268,6 @@ impl KeyTree {
         let index = self.base.index.lock();
         let tenant = index.tenant_of(dir).ok().filter(|t| t.pathless == dir);
         tenant.map_or(dir, |t| t.node)
-    }
-
-    /// Returns whether a node is a directory that its tenant keeps across the removal in progress.
-    pub(crate) fn is_directory_kept_across_removal(&self, id: NodeId) -> bool {
-        self.base.index.lock().get(id).is_ok_and(|node| node.dir.as_ref().is_some_and(|dir| dir.returns))
     }
 
     /// Returns whether a node still exists but is hidden by a removal.

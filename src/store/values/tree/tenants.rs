@@ -19,11 +19,6 @@ fn may_enter(index: &Index, tenant_dir: NodeId, who: &Credentials) -> bool {
 }
 
 impl KeyTree {
-    /// Whether the files of a node's tenant behave as on ext4.
-    pub(crate) fn is_plain(&self, id: NodeId) -> bool {
-        self.base.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.is_plain())
-    }
-
     /// Whether `who` may enter a tenant's directory.
     pub(crate) fn is_tenant_open_to(&self, dir: NodeId, who: &Credentials) -> bool {
         may_enter(&self.base.index.lock(), dir, who)
@@ -58,14 +53,14 @@ impl KeyTree {
 
     /// Returns whether a node's tenant refuses changes for now with `Busy`, as it does during a removal.
     pub(crate) fn does_tenant_refuse_changes(&self, id: NodeId) -> bool {
-        self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| {
+        self.base.tenant_epoch_of(id).is_ok_and(|tenant_epoch| {
             tenant_epoch.fence.enter(tenant_epoch.epoch).is_err_and(|e| e.kind() == Kind::Busy)
         })
     }
 
     /// The directory node of a tenant.
     pub(crate) fn tenant_node(&self, tenant: &Tenant) -> Result<NodeId> {
-        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        let tenant_epoch = self.base.tenant_epoch(tenant)?;
         Ok(self.base.index.lock().tenant(tenant_epoch.number).node)
     }
 
@@ -85,7 +80,7 @@ impl KeyTree {
 
     /// A tenant's own limits.
     pub(crate) fn tenant_limits(&self, tenant: &Tenant) -> Result<TenantLimits> {
-        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        let tenant_epoch = self.base.tenant_epoch(tenant)?;
         Ok(TenantLimits::of(self.base.index.lock().tenant(tenant_epoch.number)))
     }
 }

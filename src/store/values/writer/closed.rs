@@ -6,7 +6,7 @@ use super::ValueWriter;
 use super::staged::Staged;
 use crate::error::Result;
 use crate::format::layout::{CLOSED_SUFFIX, HELD_SUFFIX};
-use crate::os::RenameHow;
+use crate::os::{RenameHow, Timespec};
 use crate::store::base::index::NodeId;
 use crate::store::base::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::space::allocator::growth::StagedGrowth;
@@ -57,5 +57,11 @@ impl ValueWriter {
             self.quotas.check_pin_limit_for_growth(old, uid, needed)?;
         }
         self.allocator.require_put_could_fit(put, needed)
+    }
+
+    /// Whether the publication of a value that was `begun` then may have to sync, or to evict for its `unreserved_bytes`.
+    pub(crate) fn may_publish_slowly(&self, begun: Timespec, unreserved_bytes: Option<u64>) -> bool {
+        unreserved_bytes.is_some_and(|bytes| self.quotas.must_evict_for(bytes))
+            || self.base.horizon.predicts_sync_before_publishing(begun)
     }
 }

@@ -10,14 +10,20 @@ use crate::key::RecordKind;
 use crate::key::TenantNumber;
 use crate::os::{self, XattrMode};
 use crate::store::base::index::NodeId;
-use crate::store::space::allocator::growth::Allocation;
+use crate::store::space::allocator::growth::{Allocation, Written};
 
 impl ValueWriter {
     /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of space.
     ///
     /// One call can take any amount of space, faster than the thread that samples growing files could react. So the calls
     /// run one at a time, and each first checks the quotas against all open files.
-    pub(crate) fn allocate(&self, id: NodeId, file: &File, is_edited: bool, range: Allocation) -> Result<()> {
+    pub(crate) fn allocate(
+        &self,
+        id: NodeId,
+        file: &File,
+        written: Written,
+        range: Allocation,
+    ) -> Result<()> {
         let Allocation { mode, offset, length } = range;
         let tenant = self.base.index.lock().get(id).map_or(TenantNumber::NONE, |node| node.tenant);
         let allocate = || {
@@ -35,7 +41,7 @@ impl ValueWriter {
         let _alone = self.allocator.lock_fallocate();
         let make_room = || {
             self.watch.sample_writes();
-            self.allocator.ensure_space_for_fallocate(id, &os::stat(file)?, is_edited, range)
+            self.allocator.ensure_space_for_fallocate(id, &os::stat(file)?, written, range)
         };
         make_room()?;
         self.allocator.allocate_with_evict_and_retry(allocate, make_room)

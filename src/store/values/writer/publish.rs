@@ -92,7 +92,7 @@ impl ValueWriter {
     /// publish the value now: it needs a sync or a checksum, would fail, or would take too large a part of a quota.
     pub(crate) fn reserve_for_deferred_publication(&self, staged: &mut Staged, attr: &Attr) -> Result<bool> {
         let is_brief = !self.base.disk.syncs_every_change()
-            && !self.records.keeps_closed_values(staged.node)
+            && !self.base.node(staged.node).keeps_closed_values()
             && !self.reader.keeps_checksums()
             && self.base.disk.has_ample_free_space();
         let would_fail =
@@ -201,7 +201,7 @@ impl ValueWriter {
         let is_unsynced = staged.kind == RecordKind::File && !staged.written_out;
         let must_last = is_unsynced
             && (staged.pinned
-                || self.records.keeps_closed_values(staged.node)
+                || self.base.node(staged.node).keeps_closed_values()
                 || self.records.has_record_in_store(old)
                     && self.records.is_synced(&staged.tenant_epoch, &place)?);
         Ok(PublicationTarget { place, old, must_last })
@@ -475,7 +475,7 @@ impl ValueWriter {
         }
         let is_overwrite = staged.overwrites.is_some() && staged.inheritance != AttributeInheritance::Never;
         let has_own_pin = staged.pinned && !staged.has_inherited_pin && !(is_overwrite && old.is_some());
-        let pinned = has_own_pin || old.is_some_and(|old| self.records.is_pinned(old));
+        let pinned = has_own_pin || old.is_some_and(|old| self.base.node(old).is_pinned);
         staged.has_inherited_pin = pinned && !has_own_pin;
         std::mem::replace(&mut staged.pinned, pinned) != pinned
     }

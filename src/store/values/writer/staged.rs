@@ -18,7 +18,7 @@ use crate::store::base::index::{DirAttr, Directory, NodeId};
 use crate::store::base::open_writes::StagedState;
 use crate::store::base::policy::Opener;
 use crate::store::counters::RefusalCounter;
-use crate::store::space::allocator::growth::Allocation;
+use crate::store::space::allocator::growth::{Allocation, Written};
 use crate::store::space::evictor::victims::EvictionRequester;
 use crate::store::space::quotas::reservation::StagedValueReservation;
 
@@ -442,7 +442,7 @@ impl ValueWriter {
     ) -> Result<()> {
         state.require_no_data_lost()?;
         let size_bytes = os::stat(file)?.size_bytes;
-        let done = self.allocate(id, file, false, range);
+        let done = self.allocate(id, file, Written::Staged, range);
         match &done {
             Ok(()) => state.note_allocation(range, size_bytes, self.base.disk.free_space_samples()),
             Err(e) if e.is_of_disk() && !e.is_full_disk() => state.mark_failed_with_cause(e),
