@@ -101,33 +101,33 @@ impl Credentials {
         self.capabilities >> capability & 1 != 0
     }
 
-    /// Whether the caller is a member of a group. If its supplementary groups are unknown, `if_unknown` is assumed.
-    fn is_in_group(&self, gid: u32, if_unknown: bool) -> bool {
-        let is_it =
-            |own: &u32| self.mapping.as_ref().map_or(*own, |map| map.groups.host_id_to_file_id(*own)) == gid;
-        is_it(&self.gid) || self.groups.as_ref().map_or(if_unknown, |groups| groups.iter().any(is_it))
-    }
-
     /// Whether the caller is known to be a member of a group.
     pub fn is_member(&self, gid: u32) -> bool {
-        self.is_in_group(gid, false)
+        let is_it =
+            |own: &u32| self.mapping.as_ref().map_or(*own, |map| map.groups.host_id_to_file_id(*own)) == gid;
+        is_it(&self.gid) || self.groups.as_ref().is_some_and(|groups| groups.iter().any(is_it))
     }
 
     /// Whether the caller has all permissions in `wants`. With unknown groups, members and non-members must both have them.
     pub fn may(&self, wants: u32, guard: Guard<'_>) -> bool {
-        self.mode_allows(wants, guard, false)
-            && (self.groups.is_some() || self.mode_allows(wants, guard, true))
+        let in_every_group = |_| true;
+        self.mode_allows(wants, guard, |gid| self.is_member(gid))
+            && (self.groups.is_some() || self.mode_allows(wants, guard, in_every_group))
             || self.capability_overrides(wants, guard.mode)
                 && self.capabilities_apply_to(guard.uid, Some(guard.gid))
     }
 
-    fn mode_allows(&self, wants: u32, Guard { mode, uid, gid, acl }: Guard<'_>, if_unknown: bool) -> bool {
+    fn mode_allows(
+        &self,
+        wants: u32,
+        Guard { mode, uid, gid, acl }: Guard<'_>,
+        is_member: impl Fn(u32) -> bool,
+    ) -> bool {
         let allows = |class: u32| mode >> (3 * class) & wants == wants;
         let user = self.uid_after_idmapping();
         if user == uid {
             return allows(2);
         }
-        let is_member = |id| self.is_in_group(id, if_unknown);
         match acl {
             // If the mode has no group bits, the ACL grants nothing, and the kernel does not consult it.
             Some(acl) if mode & 0o070 != 0 => acl.grants(user, |id| is_member(id.unwrap_or(gid)), wants),

@@ -33,12 +33,20 @@ pub fn find() -> Result<PathBuf> {
     })
 }
 
-/// Unmounts; if `lazy`, also with files open.
-pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<()> {
+pub fn unmount(mountpoint: &Path) -> Result<()> {
+    run_helper(&["-u"], mountpoint)
+}
+
+/// Unmounts even if files are open.
+pub fn detach(mountpoint: &Path) -> Result<()> {
+    run_helper(&["-u", "-z"], mountpoint)
+}
+
+fn run_helper(flags: &[&str], mountpoint: &Path) -> Result<()> {
     let what = format!("cannot unmount {}", mountpoint.display());
     let helper = find().map_err(|e| e.context(what.clone()))?;
     let mut command = Command::new(&helper);
-    command.arg("-u").args(lazy.then_some("-z")).arg("--").arg(mountpoint).stdin(Stdio::null());
+    command.args(flags).arg("--").arg(mountpoint).stdin(Stdio::null());
     let output =
         command.output().map_err(|e| Error::os(format!("{what}: cannot run {}", helper.display()), e))?;
     if output.status.success() {

@@ -128,7 +128,7 @@ pub fn detach(mountpoint: &Path, connection: u32) -> rustix::io::Result<bool> {
 /// Like [`detach`]. Users other than root go through fusermount.
 pub(crate) fn detach_as_any_user(mountpoint: &Path, connection: u32) -> Result<bool> {
     match detach(mountpoint, connection) {
-        Err(Errno::PERM) => super::fusermount::unmount(mountpoint, true).map(|()| true),
+        Err(Errno::PERM) => super::fusermount::detach(mountpoint).map(|()| true),
         done => done.map_err(|e| Error::os(format!("cannot unmount {}", mountpoint.display()), e)),
     }
 }

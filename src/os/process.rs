@@ -63,18 +63,19 @@ pub(crate) struct ThreadInfo {
 impl ThreadInfo {
     /// A thread that /proc no longer shows is taken to be a process of its own.
     pub(crate) fn of(tid: u32) -> ThreadInfo {
-        let info = |pid, pidfd: Option<OwnedFd>, is_io_worker| {
+        let process = |pid, pidfd: Option<OwnedFd>| {
             let identity = pidfd.and_then(|fd| rustix::fs::fstat(fd).ok()).map(|stat| stat.st_ino);
-            ThreadInfo { process: Process { pid, identity }, is_io_worker }
+            Process { pid, identity }
         };
         // pidfd_open works only for a process's first thread. This test is cheap, and nearly always enough.
         let pidfd = open_pidfd(tid);
         if pidfd.is_some() || tid == 0 {
-            return info(tid, pidfd, false);
+            return ThreadInfo { process: process(tid, pidfd), is_io_worker: false };
         }
         let status = ThreadStatus::of(tid);
         let pid = status.number("Tgid").unwrap_or(tid);
-        info(pid, open_pidfd(pid), status.text("Name").is_some_and(|name| name.starts_with("iou-")))
+        let is_io_worker = status.text("Name").is_some_and(|name| name.starts_with("iou-"));
+        ThreadInfo { process: process(pid, open_pidfd(pid)), is_io_worker }
     }
 }
 

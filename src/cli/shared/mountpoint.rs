@@ -226,7 +226,7 @@ pub(in crate::cli) fn unmount(mountpoint: &Path) -> Result<()> {
     match rustix::mount::unmount(mountpoint, UnmountFlags::NOFOLLOW) {
         Ok(()) => Ok(()),
         Err(Errno::BUSY) => Err(Error::new(Kind::Busy, format!("{}: busy", what()))),
-        Err(Errno::PERM) => fusermount::unmount(mountpoint, false),
+        Err(Errno::PERM) => fusermount::unmount(mountpoint),
         Err(e) => Err(Error::os(what(), e)),
     }
 }
