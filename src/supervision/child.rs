@@ -19,7 +19,7 @@ use crate::sync::spawn;
 /// How long a dead daemon's last threads must stay blocked before it counts as gone. They usually end at once.
 const BLOCKED_THREADS_WAIT: Duration = Duration::from_millis(50);
 /// How long a killed daemon gets to end, if its drive may hang.
-const KILL_WAIT: Duration = Duration::from_secs(1);
+pub(super) const KILL_WAIT: Duration = Duration::from_secs(1);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What the listening thread tells the supervisor about a daemon: a line from its pipe, or its end.
@@ -88,11 +88,11 @@ impl DaemonChild {
         }
     }
 
-    /// Kills the daemon. If it `may_be_stuck` on a drive, it counts as gone after [`KILL_WAIT`] even if it has not exited.
-    pub(super) fn kill(&mut self, why: String, may_be_stuck: bool) {
+    /// Kills the daemon. After `max_wait` it counts as gone even if it has not exited, since it may be stuck on a drive.
+    pub(super) fn kill(&mut self, why: String, max_wait: Option<Duration>) {
         self.refusal.get_or_insert(why);
         self.is_killed = true;
-        self.deadline = may_be_stuck.then(|| Instant::now() + KILL_WAIT);
+        self.deadline = max_wait.map(|wait| Instant::now() + wait);
         self.signal(Signal::KILL);
     }
 }

@@ -104,7 +104,7 @@ pub(crate) fn abort_connection_on_daemon_death(
     // Open the pidfds now, since the pids may be reused once the processes have died.
     let watched = supervisor.map(|supervisor| [daemon, supervisor].map(OtherProcess::open));
     if parent_id() == daemon {
-        signals::iter_caught_signals(&mut caught, true).find(|signal| *signal == signals::HAND_OVER);
+        caught.forever().find(|signal| *signal == signals::HAND_OVER.as_raw());
     }
     if watched.is_some_and(|[daemon, supervisor]| {
         daemon.is_none_or(|it| can_replace_dead_daemon(&it, supervisor.as_ref(), may_stay))

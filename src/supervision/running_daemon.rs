@@ -116,8 +116,17 @@ impl RunningDaemon {
     }
 }
 
-/// Finds the supervised daemon that serves `store` at `mountpoint`. A daemon whose supervisor lives is returned only if it
-/// `is_wanted`, for a reload or a take-over. Both paths are canonical, and `is_expected` judges the daemon's `--tenant`.
+/// Which daemons [`find_supervised_daemon`] returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WantedDaemon {
+    /// Only a daemon whose supervisor is gone.
+    Orphan,
+    /// Also a daemon whose supervisor lives, for a reload or a take-over.
+    Any,
+}
+
+/// Finds the supervised daemon that serves `store` at `mountpoint`. Both paths are canonical, and `is_expected` judges the
+/// daemon's `--tenant`.
 ///
 /// # Errors
 /// [`Kind::Unsupported`] if such a daemon runs, but its mount cannot be taken over, as under too old a supervisor.
@@ -125,7 +134,7 @@ pub(crate) fn find_supervised_daemon(
     store: PathBuf,
     mountpoint: PathBuf,
     is_expected: &dyn Fn(Option<&Tenant>) -> bool,
-    is_wanted: bool,
+    wanted: WantedDaemon,
     tell: OnProgress,
 ) -> Result<Option<RunningDaemon>> {
     let ours = mountinfo::read_topmost_at(&mountpoint)?.filter(|mount| mount.is_mount_of_store(&store));
@@ -139,15 +148,15 @@ pub(crate) fn find_supervised_daemon(
     let mut daemons = other_process::pids()
         .filter_map(|pid| Some((pid, connection_passed_to(pid).filter(|h| h.connection() == number)?)));
     let Some((pid, handed)) = daemons.find(|(pid, _)| is_ours(*pid)) else {
-        if is_wanted && has_interim {
+        if wanted == WantedDaemon::Any && has_interim {
             // The supervisor is about to start the next daemon.
             std::thread::sleep(POLL_INTERVAL_WITHOUT_DAEMON);
-            return find_supervised_daemon(store, mountpoint, is_expected, is_wanted, tell);
+            return find_supervised_daemon(store, mountpoint, is_expected, wanted, tell);
         }
         return Ok(None);
     };
     let supervisor = supervisor_of(pid, &handed);
-    if supervisor.is_some() && !is_wanted {
+    if supervisor.is_some() && wanted == WantedDaemon::Orphan {
         return Ok(None);
     }
     let at = mountpoint.display();
@@ -165,7 +174,7 @@ pub(crate) fn find_supervised_daemon(
         && !wait_for_start(&process, &store, tell)?
     {
         std::thread::sleep(POLL_INTERVAL_WITHOUT_DAEMON);
-        return find_supervised_daemon(store, mountpoint, is_expected, is_wanted, tell);
+        return find_supervised_daemon(store, mountpoint, is_expected, wanted, tell);
     }
     let journal = memory::open_memfd_of_process(pid, memory::INODE_JOURNAL_MEMFD)
         .ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;

@@ -57,7 +57,7 @@ impl DaemonStartReason {
 
     /// Why a reload's daemon starts. If a stand-in store serves in place of the real one now, that counts as a restart.
     pub(crate) fn of_reload(has_stand_in: bool) -> DaemonStartReason {
-        DaemonStartReason::from_served_and_requested_flags(true, !has_stand_in)
+        if has_stand_in { DaemonStartReason::Restart } else { DaemonStartReason::Reload }
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::place::MountPaths;
 use super::service::{self, ServiceNotifier};
-use super::state::SupervisedMountOptions;
+use super::state::{DaemonStartPlan, SupervisedMountOptions};
 use crate::channels::launch;
 use crate::config::MountSettings;
 use crate::error::Result;
@@ -43,9 +43,18 @@ pub(crate) trait MountProgressListener {
 }
 
 impl SupervisorSetup<'_> {
-    /// Builds the command that starts a daemon, with absolute paths. `is_own_program` selects our own executable.
-    pub(super) fn daemon_command(&self, options: &SupervisedMountOptions, is_own_program: bool) -> Command {
-        let program = if is_own_program { Path::new(OWN_PROGRAM) } else { &self.program };
+    /// Builds the command that starts the installed program as a daemon, with absolute paths.
+    pub(super) fn daemon_command(&self, options: &SupervisedMountOptions) -> Command {
+        self.command_with_program(&self.program, options)
+    }
+
+    /// Like [`Self::daemon_command`], but `start` may select our own executable.
+    pub(super) fn planned_daemon_command(&self, start: &DaemonStartPlan) -> Command {
+        let program = if start.is_own_program { Path::new(OWN_PROGRAM) } else { &self.program };
+        self.command_with_program(program, &start.options)
+    }
+
+    fn command_with_program(&self, program: &Path, options: &SupervisedMountOptions) -> Command {
         let mut command = service::command_without_manager_env(program);
         command.env(launch::START_DIRECTORY_VARIABLE, &self.started_in);
         command.arg0(&self.program).arg("mount").args([&self.place.store, &self.place.mountpoint]);

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::child::{DaemonChild, DaemonReport};
+use super::child::{DaemonChild, DaemonReport, KILL_WAIT};
 use super::give_back::MountGiveBack;
 use super::running_daemon::RunningDaemon;
 use super::setup::SupervisorSetup;
@@ -111,11 +111,9 @@ pub(crate) fn run(
         };
     let on_progress = &mut |phase: &str, count| setup.audience.progress(phase, count);
     let (connection, predecessor) = match running {
-        Some(running) => running.take_over(
-            setup.daemon_command(&options, false),
-            options.max_wait.is_some(),
-            on_progress,
-        )?,
+        Some(running) => {
+            running.take_over(setup.daemon_command(&options), options.max_wait.is_some(), on_progress)?
+        }
         None => (Connection::new(&setup.place.store, &setup.settings)?, None),
     };
     let (state, first_actions) =
@@ -253,7 +251,7 @@ impl Supervisor<'_> {
             (SupervisorDeadline::Probation, _) => SupervisorEvent::ProbationOver,
             (SupervisorDeadline::Daemon, _) => self.note_daemon_end(None, None)?,
             (SupervisorDeadline::Interim, Some(interim)) if !interim.is_killed => {
-                interim.kill(format!("it has not answered for {INTERIM_DAEMON_TIMEOUT:?}"), true);
+                interim.kill(format!("it has not answered for {INTERIM_DAEMON_TIMEOUT:?}"), Some(KILL_WAIT));
                 return Ok(None);
             }
             (SupervisorDeadline::Interim, _) => self.note_interim_daemon_end(None)?,
@@ -472,16 +470,19 @@ impl Supervisor<'_> {
             SupervisorAction::LetDriveGo(cause) => {
                 // The interim daemon, which serves while the store opens, writes to the drive too.
                 if let Some(interim) = &mut self.interim {
-                    interim.kill(cause.clone(), true);
+                    interim.kill(cause.clone(), Some(KILL_WAIT));
                 }
-                self.kill_daemon(format!("the daemon is ended to release its drive: {cause}"), true)
+                self.kill_daemon(
+                    format!("the daemon is ended to release its drive: {cause}"),
+                    Some(KILL_WAIT),
+                )
             }
             SupervisorAction::Kill(what) => {
                 let why = format!(
                     "the daemon has {what} for {:.0?} and is killed",
                     self.watchdog.silence_duration()
                 );
-                self.kill_daemon(why, self.state.options.may_lack_drive);
+                self.kill_daemon(why, self.state.options.may_lack_drive.then_some(KILL_WAIT));
             }
             SupervisorAction::RestartWatchdog => self.watchdog.note_progress(),
             SupervisorAction::Resume => {
@@ -525,7 +526,7 @@ impl Supervisor<'_> {
             self.replace_fuse_connection()?;
         };
         self.incarnation = handed.incarnation;
-        let mut command = self.setup.daemon_command(&start.options, start.is_own_program);
+        let mut command = self.setup.planned_daemon_command(start);
         command.arg(format!("{}{handed}", launch::INHERITED_CONNECTION_OPTION));
         command.envs(
             waits_for_turn
@@ -554,7 +555,7 @@ impl Supervisor<'_> {
             // Kubernetes deletes the old pod as soon as the new one serves metrics.
             start.options.argv.retain(|word| !word.as_encoded_bytes().starts_with(b"--metrics-listen="));
         }
-        let mut command = self.setup.daemon_command(&start.options, start.is_own_program);
+        let mut command = self.setup.planned_daemon_command(&start);
         command.arg(format!(
             "{}{}",
             launch::TEMPORARY_DAEMON_OPTION,
@@ -590,11 +591,11 @@ impl Supervisor<'_> {
         }
     }
 
-    fn kill_daemon(&mut self, why: String, may_be_stuck: bool) {
+    fn kill_daemon(&mut self, why: String, max_wait: Option<Duration>) {
         log::error!("{why}");
         self.watchdog.set_expectation(WatchdogExpectation::Nothing);
         if let Some(daemon) = &mut self.daemon {
-            daemon.kill(why, may_be_stuck);
+            daemon.kill(why, max_wait);
         }
     }
 
@@ -631,7 +632,7 @@ impl Supervisor<'_> {
     }
 
     fn start_program_self_check(&self, options: &SupervisedMountOptions) -> Result<()> {
-        let mut command = self.setup.daemon_command(options, false);
+        let mut command = self.setup.daemon_command(options);
         let tell = self.tell.clone();
         let what = format!("{} could not serve it", self.setup.program.display());
         let during = pid_of(self.daemon.as_ref());

@@ -28,7 +28,7 @@ use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
 use crate::store::mooncake::tenant_map::{TenantMap, TenantRule};
 use crate::store::{MountSizeSettings, Outline};
-use crate::supervision::running_daemon::{self, RunningDaemon};
+use crate::supervision::running_daemon::{self, RunningDaemon, WantedDaemon};
 use crate::supervision::serving::{DaemonStartReason, StandInConditions};
 
 /// The `--size` that the default quota of a shared filesystem overrides. No real one is 0, so any `--size` ends that quota.
@@ -478,7 +478,7 @@ impl MountArgs {
             store,
             at,
             &|shown| shown == self.tenant.as_ref(),
-            self.take_over || self.reload,
+            if self.take_over || self.reload { WantedDaemon::Any } else { WantedDaemon::Orphan },
             tell,
         )?;
         if let Some(orphan) = found.as_ref().filter(|daemon| daemon.supervisor.is_none()) {

@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process::command_line;
 use crate::os::privileges::is_root;
-use crate::supervision::running_daemon::find_supervised_daemon;
+use crate::supervision::running_daemon::{WantedDaemon, find_supervised_daemon};
 
 /// A mount, and the options on its daemon's command line.
 pub(in crate::cli) struct OptionsInForce {
@@ -34,8 +34,13 @@ impl OptionsInForce {
         }
         let mut shown = Progress::new();
         let tell = &mut |phase: &str, count| shown.update(phase, count);
-        let found =
-            find_supervised_daemon(mount.source.clone(), mount.mountpoint.clone(), &|_| true, true, tell)?;
+        let found = find_supervised_daemon(
+            mount.source.clone(),
+            mount.mountpoint.clone(),
+            &|_| true,
+            WantedDaemon::Any,
+            tell,
+        )?;
         let pid = found
             .as_ref()
             .map(|it| it.process.pid)
