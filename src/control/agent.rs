@@ -30,7 +30,9 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::ledger::{Applied, Lasting, Ledger, Membership, Pending, Request, StorageProgress, Trouble};
+use crate::ledger::{
+    Applied, Lasting, Ledger, Membership, Pending, Request, StorageProgress, TenantListStage, Trouble,
+};
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::base::report::errors::BackgroundErrorLog;
 use crate::store::base::report::events::StoreEventChannels;
@@ -413,7 +415,9 @@ impl RemovalAgent {
                 }
             }
             looked = Instant::now();
-            let seen = self.poll_ledger(looked).inspect(|()| self.publish_tenants_to_fleet(false));
+            let seen = self
+                .poll_ledger(looked)
+                .inspect(|()| self.publish_tenants_to_fleet(TenantListStage::Running));
             self.ledger_trouble.note(LEDGER_READ_FAILURE, &seen);
             self.errors.note_task_outcome(LEDGER_READ_FAILURE, &seen);
             if seen.is_err() {
@@ -571,7 +575,7 @@ impl RemovalAgent {
         };
         let goes_on = || !self.remover.are_long_walks_told_to_stop();
         if dropping == DeletedTenantCleanupExtent::OfAll {
-            self.publish_tenants_to_fleet(false);
+            self.publish_tenants_to_fleet(TenantListStage::Running);
             fleet.drop_deleted_tenants(&goes_on)?;
         }
         if self.root.storage().epoch_baseline().generation == Generation(0) {
@@ -664,12 +668,11 @@ impl RemovalAgent {
         })
     }
 
-    /// Tells the fleet this store's tenants, so that any host accepts their removal. `is_final` says that the daemon stops.
-    pub(super) fn publish_tenants_to_fleet(&self, is_final: bool) {
+    /// Tells the fleet this store's tenants, so that any host accepts their removal.
+    pub(super) fn publish_tenants_to_fleet(&self, stage: TenantListStage) {
         let Some(membership) = &self.membership else { return };
         let tenants = self.records.tenant_names();
-        if let Err(e) = membership.ledger().record_tenants(self.root.storage().identity(), tenants, is_final)
-        {
+        if let Err(e) = membership.ledger().record_tenants(self.root.storage().identity(), tenants, stage) {
             log::debug!("cannot tell the fleet of this store's tenants yet: {e}");
         }
     }

@@ -22,7 +22,7 @@ use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{
     Census, EtcdLedger, Ledger, LocalLedger, Membership, Pending, Request, RequestName, RequestState,
-    Submitted, Trouble,
+    Submitted, TenantListStage, Trouble,
 };
 use crate::os::kernel;
 use crate::scope::{Audience, Generation, Mode, Scope};
@@ -167,7 +167,7 @@ impl Removals {
     pub fn close(&self) -> Result<()> {
         self.prefetcher.stop();
         self.agent.stop();
-        self.agent.publish_tenants_to_fleet(true);
+        self.agent.publish_tenants_to_fleet(TenantListStage::Final);
         self.ledger.leave(self.store.storage().identity());
         self.store.close()
     }

@@ -57,6 +57,7 @@ use uuid::Uuid;
 pub use baseline::Baseline;
 pub use database::Database;
 pub use etcd::EtcdLedger;
+pub(crate) use etcd::holdings::TenantListStage;
 pub(crate) use etcd::membership::Membership;
 pub use fleet::{Census, StorageProgress, StorageStatus};
 pub(crate) use fleet::{FleetMemberStatus, UndeletedStoreFiles};

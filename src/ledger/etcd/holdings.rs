@@ -20,12 +20,21 @@ use crate::scope::Generation;
 /// The last word of the etcd value that vouches for a store's tenant list, if the daemon has stopped and the list is final.
 const STOPPED_DAEMON_SUFFIX: &str = "final";
 
+/// Whether a store's list of tenants can still change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TenantListStage {
+    Running,
+    /// The daemon stops.
+    Final,
+}
+
 /// The value of `has/{id}/g`, which vouches for a store's list of tenants in etcd: the generation of the last `fencefs
 /// bump`, a digest of the tenants, and whether the daemon still runs.
-fn tenant_list_stamp(bumped: Generation, tenants: &BTreeSet<Tenant>, is_final: bool) -> String {
+fn tenant_list_stamp(bumped: Generation, tenants: &BTreeSet<Tenant>, stage: TenantListStage) -> String {
     let names: Vec<&str> = tenants.iter().map(Tenant::as_str).collect();
     let digest = xxh3_64(names.join("/").as_bytes());
-    format!("{bumped} {digest:016x} {}", if is_final { STOPPED_DAEMON_SUFFIX } else { "running" })
+    let suffix = if stage == TenantListStage::Final { STOPPED_DAEMON_SUFFIX } else { "running" };
+    format!("{bumped} {digest:016x} {suffix}")
 }
 
 /// Whether a member's list of tenants in etcd can be relied on. A member that has lost contact may have made tenants since,
@@ -46,18 +55,18 @@ fn first_value_as_utf8(found: &RangeResponse) -> Option<&str> {
 
 impl EtcdLedger {
     /// Records which tenants the daemon's store has. If they are the same as last time, it compares them with etcd
-    /// only as often as it renews its lease. `is_final` says that the daemon stops.
+    /// only as often as it renews its lease.
     pub(crate) fn record_tenants(
         &self,
         storage: Uuid,
         tenants: BTreeSet<Tenant>,
-        is_final: bool,
+        stage: TenantListStage,
     ) -> Result<()> {
         let mut last = self.recorded_tenants.lock();
         let is_known = |(of, recorded, at): &(Uuid, _, Instant)| {
             *of == storage && tenants == *recorded && at.elapsed() < self.intervals_without_jitter().renew
         };
-        if is_final {
+        if stage == TenantListStage::Final {
             self.client.fail_if_known_unreachable()?;
         } else if last.as_ref().is_some_and(is_known) {
             return Ok(());
@@ -65,7 +74,7 @@ impl EtcdLedger {
         *last = None;
         let key = self.keys.tenant_list_stamp_key(storage);
         let [found, bump] = self.read_keys([&key, &self.keys.last_generation_bump_key()])?;
-        let wanted = tenant_list_stamp(rows::parse_bump_generation(&bump)?, &tenants, is_final);
+        let wanted = tenant_list_stamp(rows::parse_bump_generation(&bump)?, &tenants, stage);
         if first_value_as_utf8(&found) != Some(&wanted) {
             self.write_tenants(storage, &tenants, EtcdTransactionOp::put(&key, wanted))?;
         }
@@ -211,8 +220,8 @@ mod tests {
 
     #[test]
     fn a_list_is_current_if_it_follows_the_last_bump_and_cannot_have_changed_unseen() {
-        let [running, stopped] =
-            [false, true].map(|is_final| tenant_list_stamp(Generation(70), &BTreeSet::new(), is_final));
+        let [running, stopped] = [TenantListStage::Running, TenantListStage::Final]
+            .map(|stage| tenant_list_stamp(Generation(70), &BTreeSet::new(), stage));
         assert!(is_tenant_list_current(Some(&running), true, Generation(70)));
         assert!(is_tenant_list_current(Some(&stopped), false, Generation(70)));
         assert!(!is_tenant_list_current(Some(&running), false, Generation(70)));

@@ -9,7 +9,7 @@ mod client;
 mod deleted_tenants;
 mod failure;
 mod history;
-mod holdings;
+pub(super) mod holdings;
 mod keys;
 mod liveness;
 mod members;
@@ -39,6 +39,7 @@ use uuid::Uuid;
 use self::client::Client;
 use self::keys::EtcdKeyNames;
 use self::members::{DaemonSession, IdentityClaimMode};
+use self::retirement::RetireWhen;
 use self::rows::Members;
 use self::wire::{Compare, Int};
 use super::baseline::Baseline;
@@ -236,11 +237,11 @@ impl Ledger for EtcdLedger {
     }
 
     fn forget(&self, storage: Uuid) -> Result<()> {
-        self.retire(storage, false)
+        self.retire(storage, RetireWhen::Always)
     }
 
     fn forget_absent(&self, storage: Uuid) -> Result<()> {
-        self.retire(storage, true)
+        self.retire(storage, RetireWhen::Absent)
     }
 }
 

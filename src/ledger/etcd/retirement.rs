@@ -21,9 +21,17 @@ use crate::ledger::row;
 use crate::ledger::rules::Member;
 use crate::scope::{Generation, Scope};
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RetireWhen {
+    Always,
+    /// The retirement fails if the store's daemon runs, even if that has only just started.
+    Absent,
+}
+
 impl EtcdLedger {
-    /// Retires a store. With `must_be_absent`, it fails if the store's daemon runs, even if that has only just started.
-    pub(super) fn retire(&self, storage: Uuid, must_be_absent: bool) -> Result<()> {
+    /// Retires a store.
+    pub(super) fn retire(&self, storage: Uuid, when: RetireWhen) -> Result<()> {
+        let must_be_absent = when == RetireWhen::Absent;
         let mine = self.keys.store_registration_key(storage);
         let gone = self.keys.retired_storage_key(storage);
         let seq = self.keys.highest_generation_key();

@@ -6,12 +6,12 @@ use uuid::Uuid;
 
 use crate::config::limits;
 use crate::key::Tenant;
-use crate::ledger::Ledger;
 use crate::ledger::etcd::EtcdLedger;
 use crate::ledger::etcd::rows::encode_highest_requested;
 use crate::ledger::etcd::wire::EtcdTransactionOp;
 use crate::ledger::rules::HighestRequested;
 use crate::ledger::tests::etcd_server::EtcdServer;
+use crate::ledger::{Ledger, TenantListStage};
 use crate::scope::{Generation, Mode, Scope};
 
 fn tenant(name: &str) -> Tenant {
@@ -44,7 +44,9 @@ fn floors_after_dropping(ledger: &EtcdLedger) -> usize {
 fn a_tenant_that_exists_or_has_an_open_request_keeps_its_floor_and_its_baseline() {
     let Some(server) = EtcdServer::shared() else { return };
     let (ledger, storage) = aged(server);
-    ledger.record_tenants(storage, BTreeSet::from(["t1", "uncleared"].map(tenant)), false).unwrap();
+    ledger
+        .record_tenants(storage, BTreeSet::from(["t1", "uncleared"].map(tenant)), TenantListStage::Running)
+        .unwrap();
     ledger.submit(&Scope::Tenant(tenant("t2")), Mode::Physical, None).unwrap();
     assert_eq!(floors_after_dropping(&ledger), limits::KEPT_DELETED_TENANTS + 2);
     let baseline = ledger.baseline().unwrap();

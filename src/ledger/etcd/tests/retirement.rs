@@ -9,7 +9,7 @@ use crate::key::Tenant;
 use crate::ledger::etcd::EtcdLedger;
 use crate::ledger::local::{DEFAULT_HISTORY_LIMITS, HistoryLimits};
 use crate::ledger::tests::etcd_server::EtcdServer;
-use crate::ledger::{Ledger, UndeletedStoreFiles};
+use crate::ledger::{Ledger, TenantListStage, UndeletedStoreFiles};
 use crate::scope::{Mode, Scope};
 
 fn tenant(name: &str) -> Tenant {
@@ -44,7 +44,7 @@ fn forget_deletes_a_stores_tenants_leftovers_and_acknowledgements() {
     let ledger = EtcdLedger::new(&server.settings()).unwrap();
     let [stays, goes] = [join(&ledger), join(&ledger)];
     for storage in [stays, goes] {
-        ledger.record_tenants(storage, BTreeSet::from([tenant("a")]), false).unwrap();
+        ledger.record_tenants(storage, BTreeSet::from([tenant("a")]), TenantListStage::Running).unwrap();
         ledger
             .record_undeleted_files(
                 storage,
