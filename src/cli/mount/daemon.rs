@@ -87,7 +87,7 @@ pub(super) fn serve(
     let mut limits = PostMountSettings { sizes, tenants, users, coordinator, files };
     if served.is_stand_in() {
         // Apply the tenants file to the stand-in store before mounting, since containers have those tenants as volumes.
-        limits.tenants.apply(served.removals().store(), start.previous_store_outline().is_empty())?;
+        limits.tenants.apply_to_stand_in(served.removals().store(), &start.previous_store_outline())?;
         limits.sizes = stand_in::STAND_IN_STORE_SIZE_SETTINGS;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
     } else if start.previous_store_outline().is_of_another_store(&served.removals().store().root) {
@@ -133,10 +133,12 @@ impl Daemon<'_> {
         let removals = self.served.removals();
         removals.report_replaced_stores(&self.place.mountpoint);
         removals.dead_mounts.get_or_init(|| Box::new(dead_mounts::DeadMountCounter::new(self.place.clone())));
-        let options =
-            spelled::effective_options_for_display(argv, self.args.connection_from_supervisor().is_some())
-                .into_iter();
+        let options = match self.args.connection_from_supervisor() {
+            Some(_) => spelled::supervised_options_for_display(argv),
+            None => spelled::effective_options_for_display(argv),
+        };
         *removals.options.lock() = options
+            .into_iter()
             .map(|word| (table::properties_of_argument(&word).shown == OptionVisibility::Everybody, word))
             .collect();
         if !namespace::numbers_every_process() {
@@ -214,7 +216,7 @@ impl Daemon<'_> {
             (Some(supervisor), _) if stopper.has_handed_over_connection() => {
                 supervisor.report_connection_released()
             }
-            (_, Some(outline)) if !self.served.is_stand_in() => outline.update(self.store(), true),
+            (_, Some(outline)) if !self.served.is_stand_in() => outline.update(self.store()),
             _ => {}
         }
         ran
@@ -286,7 +288,7 @@ impl Daemon<'_> {
             coordinator: limits.coordinator,
             files: limits.files,
         };
-        limits.tenants.apply(self.store(), false)?;
+        limits.tenants.apply(self.store())?;
         match self.served.is_stand_in() {
             true => self.store().quotas.set_mount_sizes(limits.sizes),
             false => shared_disk::set_sizes(self.args, self.place, self.store(), limits.sizes),

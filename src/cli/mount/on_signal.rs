@@ -53,7 +53,7 @@ impl SignalHandler {
 
     fn hand_over_connection(&self) {
         if let Some(outline) = &self.outline {
-            outline.update(&self.in_place.store, true);
+            outline.update(&self.in_place.store);
         }
         self.reporter.with_progress(|| self.stopper.leave());
         // A stand-in's daemon must exit for the real store's daemon even if the hand-over fails, as on a detached mount.

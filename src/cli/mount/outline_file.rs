@@ -13,7 +13,7 @@ use crate::channels::memory;
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::os;
-use crate::store::{Outline, Store};
+use crate::store::{AttributeSource, Outline, Store};
 use crate::supervision::supervised;
 use crate::sync::spawn;
 
@@ -88,14 +88,19 @@ impl OutlineFile {
         gone.push((Instant::now(), line));
     }
 
-    pub(super) fn update(&self, store: &Store, uses_disk: bool) {
-        let uses_disk = uses_disk && !store.disk.is_disk_failed();
-        let last = Arc::clone(&self.last.lock());
-        let began = Instant::now();
-        self.write_as_of(began, store.stand_in.build_outline(&last, uses_disk));
-        if uses_disk {
+    pub(super) fn update(&self, store: &Store) {
+        if store.disk.is_disk_failed() {
+            self.rebuild(store, AttributeSource::LastOutline);
+        } else {
+            self.rebuild(store, AttributeSource::Disk);
             self.save_in_store_if_changed(store);
         }
+    }
+
+    fn rebuild(&self, store: &Store, source: AttributeSource) {
+        let last = Arc::clone(&self.last.lock());
+        let began = Instant::now();
+        self.write_as_of(began, store.stand_in.build_outline(&last, source));
     }
 
     fn save_in_store_if_changed(&self, store: &Store) {
@@ -113,7 +118,7 @@ impl OutlineFile {
     pub(super) fn update_without_disk_access(self: Arc<Self>, store: Arc<Store>) {
         let (done, is_done) = channel::<()>();
         drop(spawn(THREAD_NAME, move || {
-            self.update(&store, false);
+            self.rebuild(&store, AttributeSource::LastOutline);
             drop(done);
         }));
         _ = is_done.recv_timeout(FINAL_UPDATE_TIMEOUT);
@@ -135,7 +140,7 @@ impl OutlineFile {
         spawn(THREAD_NAME, move || {
             while let Some(store) = store.upgrade().filter(|_| serves()) {
                 let began = Instant::now();
-                self.update(&store, true);
+                self.update(&store);
                 drop(store);
                 let took = began.elapsed();
                 std::thread::sleep((took * MIN_PAUSE_TO_UPDATE_TIME_RATIO).min(MIN_UPDATE_PAUSE));

@@ -59,7 +59,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let mut argv = argv.to_vec();
     let status = status_of(daemon);
     let mut options =
-        [running_options(daemon, &running_argv), spelled::effective_options_for_display(&argv, true)];
+        [running_options(daemon, &running_argv), spelled::supervised_options_for_display(&argv)];
     let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let mut underlay = UndoableMountpointChanges::default();
     if was_sealed {
@@ -81,7 +81,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     tenants.into_iter().for_each(|file| warn_of_evictions(file, &status));
     // Prepare to make the directory under the mount immutable only now, as the user may press Ctrl-C during the warnings.
     if args.seal_mountpoint && !was_sealed {
-        underlay.inspect_covered_directory(&daemon.place, true);
+        underlay.inspect_covered_directory(&daemon.place, args.seal_mountpoint);
     }
     let mut shown = Progress::new();
     let tell = &mut |phase: &str, count| shown.update(phase, count);
@@ -145,7 +145,7 @@ fn warn_of_unapplied_settings(
 fn running_options(daemon: &RunningDaemon, first_argv: &[OsString]) -> Vec<String> {
     let parsed = crate::cli::parse_mount(command_line(daemon.process.pid));
     let argv = parsed.as_ref().map_or(first_argv, |(_, argv)| argv);
-    spelled::effective_options_for_display(argv, true)
+    spelled::supervised_options_for_display(argv)
 }
 
 /// Warns, as `fencefs quota` does, if the declared quotas would evict most of what their tenants hold.

@@ -10,7 +10,7 @@ use super::args::MountArgs;
 use super::changes::describe_option_changes;
 use super::merged::Merged;
 use super::options::kept::OptionsInForce;
-use super::options::spelled::effective_options_for_display;
+use super::options::spelled::supervised_options_for_display;
 use crate::cli::EarlyExit;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
@@ -30,7 +30,7 @@ pub(super) fn run(
     };
     let mount = &in_force.mount;
     let set_flags = || set_kernel_options(&mount.mountpoint, &args.kernel_options).map_err(cannot);
-    let [old, new] = [&in_force.argv, &merged.argv].map(|argv| effective_options_for_display(argv, true));
+    let [old, new] = [&in_force.argv, &merged.argv].map(|argv| supervised_options_for_display(argv));
     if !describe_option_changes(&old, &new).is_empty() {
         reload()?;
         merged.apply_repeated_size()?;

@@ -195,7 +195,8 @@ pub(super) fn carry_contents_over_to_store(
     log::warn!("the store {} serves again in place of the stand-in", store.path().display());
     // The stand-in store's files are outdated once the real store serves, so it must never serve again.
     dir.rename_as_retired()?;
-    let stand_in = match StandIn::open(dir, false) {
+    let keep_awake = false;
+    let stand_in = match StandIn::open(dir, keep_awake) {
         Ok(stand_in) => stand_in,
         Err(e) => {
             log::warn!("{CONTENTS_LOST_MESSAGE}: {e}");

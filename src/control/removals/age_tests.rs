@@ -14,7 +14,7 @@ use crate::key::Tenant;
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::tests::rows_by_table;
 use crate::scope::{Mode, Scope};
-use crate::store::Outline;
+use crate::store::{AttributeSource, Outline};
 
 const KEPT: usize = limits::KEPT_DELETED_TENANTS;
 
@@ -53,7 +53,7 @@ fn sizes(hosts: &[Arc<Removals>]) -> Vec<BTreeMap<String, usize>> {
         }));
         let mut sizes = rows_by_table(host.store.storage());
         sizes.insert("(agent)".to_owned(), agent.get().unwrap());
-        let outline = host.store.stand_in.build_outline(&Outline::default(), true).to_json();
+        let outline = host.store.stand_in.build_outline(&Outline::default(), AttributeSource::Disk).to_json();
         sizes.insert("(outline)".to_owned(), outline.iter().filter(|byte| **byte == b':').count());
         sizes
     };

@@ -13,7 +13,7 @@ use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::{Applied, Baseline, EtcdLedger, Ledger, Pending};
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::Writer;
-use crate::store::{NodeId, Outline, Owner, ROOT, Store, StoreRoot};
+use crate::store::{AttributeSource, NodeId, Outline, Owner, ROOT, Store, StoreRoot};
 
 const NAME: &str = "returns";
 
@@ -200,7 +200,10 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
         .unwrap();
     stand_in
         .stand_in
-        .create_tenants_from_outline(&host.store.stand_in.build_outline(&Outline::default(), true), true)
+        .create_tenants_from_outline(
+            &host.store.stand_in.build_outline(&Outline::default(), AttributeSource::Disk),
+            true,
+        )
         .unwrap();
     let top = stand_in.records.child(ROOT, NAME.as_bytes()).unwrap();
     let key = stand_in.stand_in.key_below(top, b"key").unwrap();

@@ -95,10 +95,7 @@ pub(in crate::cli::mount) fn split_off_supervisor_options(argv: &[OsString]) -> 
 }
 
 /// The options in force under `argv`, a result of [`daemon_argv`]. A coordinator's user and key files are left out.
-pub(in crate::cli::mount) fn effective_options_for_display(
-    argv: &[OsString],
-    is_supervised: bool,
-) -> Vec<String> {
+pub(in crate::cli::mount) fn effective_options_for_display(argv: &[OsString]) -> Vec<String> {
     let is_shown = |row: table::OptionProperties| {
         row.shown != OptionVisibility::Nobody && row.reach != OptionForwarding::Supervisor
     };
@@ -111,7 +108,12 @@ pub(in crate::cli::mount) fn effective_options_for_display(
         Some((address, _)) if word.starts_with("--coordinator=") => address.to_owned(),
         _ => word.into_owned(),
     });
-    is_supervised.then(|| "--supervise".to_owned()).into_iter().chain(shown).collect()
+    shown.collect()
+}
+
+/// Like [`effective_options_for_display`], for a daemon that has a supervisor.
+pub(in crate::cli::mount) fn supervised_options_for_display(argv: &[OsString]) -> Vec<String> {
+    [vec!["--supervise".to_owned()], effective_options_for_display(argv)].concat()
 }
 
 #[cfg(test)]
@@ -123,7 +125,7 @@ mod tests {
         let line = "fencefs mount /s /m -o noexec,size=1G,nofail --supervise --no-max-wait --watchdog 5s --coordinator etcd://h:1/p?ca=c";
         let (_, argv) = crate::cli::parse_mount(line.split(' ').map(Into::into).collect()).unwrap();
         let shown = "--supervise --watchdog=5s --size=1G --coordinator=etcd://h:1/p --options=noexec";
-        assert_eq!(effective_options_for_display(&argv, true).join(" "), shown);
+        assert_eq!(supervised_options_for_display(&argv).join(" "), shown);
         assert_eq!(crate::cli::parse_mount([&["fencefs".into()], &argv[..]].concat()).unwrap().1, argv);
     }
 

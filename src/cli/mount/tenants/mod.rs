@@ -14,8 +14,8 @@ use crate::cli::print_to_stderr;
 use crate::cli::shared::mountpoint;
 use crate::config::TenantsFile;
 use crate::error::{Error, Kind, Result};
-use crate::store::Store;
 use crate::store::names::tenants::declared::{TenantSettings, check_tenants_file_for_empty_store};
+use crate::store::{Outline, Store};
 
 /// Reads the file, and checks what can be checked without opening the store.
 pub(super) fn read(args: &MountArgs) -> Result<Option<TenantsFile>> {
@@ -89,15 +89,19 @@ impl PendingTenantsFile {
         self.store_lacks_file = true;
     }
 
-    /// Applies the file once, if needed. `lacks_settings` says that `store` is a stand-in store that knows no tenants.
-    pub(super) fn apply(&mut self, store: &Store, lacks_settings: bool) -> Result<()> {
+    /// Applies the file, if needed. It does nothing after [`Self::apply_to_stand_in`].
+    pub(super) fn apply(&mut self, store: &Store) -> Result<()> {
+        self.apply_once(store, self.store_lacks_file)
+    }
+
+    /// Applies the file to a stand-in store, if needed. That store knows no tenants if its `outline` is empty.
+    pub(super) fn apply_to_stand_in(&mut self, store: &Store, outline: &Outline) -> Result<()> {
+        self.apply_once(store, outline.is_empty() && !self.store_lacks_file)
+    }
+
+    fn apply_once(&mut self, store: &Store, needs_file: bool) -> Result<()> {
         let file = std::mem::replace(&mut self.file, Ok(None));
         let stand_in = self.stand_in.take();
-        let needs_file = if store.disk.is_stand_in_store() {
-            lacks_settings && !self.store_lacks_file
-        } else {
-            self.store_lacks_file
-        };
         if !self.applies && !needs_file {
             file.iter().flatten().for_each(|file| store.tenants.remember_declarations(file));
             return Ok(());

@@ -95,14 +95,14 @@ impl DirectoryCopier<'_> {
         if let Some(stored) = stored.filter(|it| self.store.records.is_directory(*it)) {
             return Ok(stored);
         }
-        let directory = self.stand_in.read_directory_settings(id, None, true)?;
+        let directory = self.stand_in.read_directory_settings(id)?;
         self.require_creator_may_mkdir(id, &directory, parent)?;
         // The mkdir has told its caller that no value has this name.
         if stored.is_some_and(|value| !self.store.records.is_kept(value)) {
             self.store.namespace.unlink(parent, &name)?;
         }
         if self.stand_in.records.is_directory_without_record(id)
-            && directory.owner() == self.store.read_directory_settings(parent, None, true)?.owner()
+            && directory.owner() == self.store.read_directory_settings(parent)?.owner()
         {
             return self.store.namespace.make_dir_without_record(parent, &name);
         }
@@ -140,11 +140,11 @@ impl DirectoryCopier<'_> {
 
     /// Copies a directory's changed permissions and limits to the real store, if that still has the initial ones.
     fn apply_changed_settings_to_store(&self, id: NodeId, stored_id: NodeId) -> Result<()> {
-        let now = self.stand_in.read_directory_settings(id, None, true)?;
+        let now = self.stand_in.read_directory_settings(id)?;
         if self.is_blank {
             return self.store.apply_directory_settings(stored_id, &now);
         }
-        let stored = self.store.read_directory_settings(stored_id, None, true)?;
+        let stored = self.store.read_directory_settings(stored_id)?;
         let Some(origin) = self.stand_in.read_initial_directory_settings(id) else {
             // A directory without a record was missing in the stand-in store, so its owner may have created it again there.
             let is_made_anew = id != ROOT
@@ -177,9 +177,9 @@ impl DirectoryCopier<'_> {
     }
 
     fn map_dir_if_same_permissions(&mut self, id: NodeId, stored: NodeId) -> Result<()> {
-        let own = self.stand_in.read_directory_settings(id, None, true)?;
+        let own = self.stand_in.read_directory_settings(id)?;
         if self.alike.contains_key(&self.stand_in.tree.parent(id)?)
-            && own.has_same_permissions_as(&self.store.read_directory_settings(stored, None, true)?)
+            && own.has_same_permissions_as(&self.store.read_directory_settings(stored)?)
         {
             self.alike.insert(id, stored);
         }
@@ -191,7 +191,7 @@ impl DirectoryCopier<'_> {
         let tenant = self.store.records.tenant_epoch_of(stored)?.tenant.clone();
         let mut pending = VecDeque::from(self.stand_in.base.index.subdirectories(top));
         while let Some(id) = pending.pop_front() {
-            let directory = self.stand_in.read_directory_settings(id, None, true)?;
+            let directory = self.stand_in.read_directory_settings(id)?;
             let is_topmost = self.stand_in.tree.parent(id)? == top;
             if is_topmost && self.require_creator_may_mkdir(id, &directory, stored).is_err() {
                 continue;

@@ -121,13 +121,26 @@ fn tenant_attributes(top: &Dir) -> Result<XattrMap> {
     Ok(attributes)
 }
 
+/// Where the extended attributes in a directory's settings come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AttributeSource {
+    /// They are read from the disk. If a read fails, they come from the last outline.
+    Disk,
+    /// The disk is not touched.
+    LastOutline,
+}
+
 impl StandInTransfer {
-    /// The settings of a directory. Without `reads_disk`, or if a read fails, its attributes come from `last`.
-    pub(in crate::store) fn read_directory_settings(
+    pub(in crate::store) fn read_directory_settings(&self, id: NodeId) -> Result<DirectorySettings> {
+        self.directory_settings_from(AttributeSource::Disk, id, None)
+    }
+
+    /// The settings of a directory. `last` is what the last outline has for it.
+    pub(super) fn directory_settings_from(
         &self,
+        source: AttributeSource,
         id: NodeId,
         last: Option<&DirectorySettings>,
-        reads_disk: bool,
     ) -> Result<DirectorySettings> {
         let mut directory = DirectorySettings::new(self.base.index.lock().dir(id)?.attr);
         if id == ROOT {
@@ -142,7 +155,7 @@ impl StandInTransfer {
         } else if !self.base.disk.has_acls() {
             return Ok(directory);
         }
-        match (reads_disk.then(|| self.read_directory_xattrs(id)), last) {
+        match ((source == AttributeSource::Disk).then(|| self.read_directory_xattrs(id)), last) {
             (Some(Ok(attributes)), _) => directory.attributes = attributes,
             (_, Some(last)) if last.mode == directory.mode || directory.tenant.is_some() => {
                 directory.attributes = last.attributes.clone();
@@ -199,7 +212,7 @@ impl StandInTransfer {
         directory: &DirectorySettings,
     ) -> Result<()> {
         let DirectorySettings { uid, gid, mode, .. } = *directory;
-        let now = self.read_directory_settings(id, None, true)?;
+        let now = self.read_directory_settings(id)?;
         if now.owner() != directory.owner() {
             let keep = SetTime::Keep;
             self.attributes.set_attr(

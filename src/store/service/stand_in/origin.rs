@@ -67,7 +67,7 @@ impl StandInTransfer {
 
     /// Saves a directory's present settings as its initial ones, to tell later whether a program has changed them.
     pub(in crate::store) fn save_initial_settings(&self, id: NodeId) -> Result<()> {
-        let origin = (self.key_below_tenant(id)?, self.read_directory_settings(id, None, true)?);
+        let origin = (self.key_below_tenant(id)?, self.read_directory_settings(id)?);
         let text = serde_json::to_vec(&origin).unwrap_or_default();
         self.with_fd_that_holds_directory_xattrs(id, |fd| {
             os::xattr_set(fd, INITIAL_SETTINGS_XATTR, &text, XattrMode::Set)

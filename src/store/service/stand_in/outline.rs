@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::StandInTransfer;
-use super::directory_settings::{DirectorySettings, TenantPart};
+use super::directory_settings::{AttributeSource, DirectorySettings, TenantPart};
 use crate::config::Durability;
 use crate::config::limits;
 use crate::error::{Kind, Result};
@@ -260,8 +260,8 @@ fn pin_digest(tenant: &Tenant, path: &[u8]) -> u64 {
 
 impl StandInTransfer {
     /// Summarizes the store's tenants and upper directories, from which a stand-in store can start. Directories without a
-    /// record are left out. Without `reads_disk`, or if a read fails, attributes come from the `last` outline.
-    pub(crate) fn build_outline(&self, last: &Outline, reads_disk: bool) -> Outline {
+    /// record are left out.
+    pub(crate) fn build_outline(&self, last: &Outline, source: AttributeSource) -> Outline {
         let mut outline = Outline {
             storage_id: self.base.root.storage_id().to_string(),
             pins: self.pinned_keys(),
@@ -285,8 +285,7 @@ impl StandInTransfer {
         let mut room_by_tenant = HashMap::new();
         let mut pending = VecDeque::from([(ROOT, String::new())]);
         while let Some((id, path)) = pending.pop_front() {
-            let Ok(directory) = self.read_directory_settings(id, last.directories.get(&path), reads_disk)
-            else {
+            let Ok(directory) = self.directory_settings_from(source, id, last.directories.get(&path)) else {
                 continue;
             };
             let mut children = if room > 0 { self.base.index.subdirectories(id) } else { Vec::new() };

@@ -124,7 +124,7 @@ impl StandInTransfer {
                     .open_real_store_record(parent, &self.key_below(parent, &name)?, RecordKind::Directory)?
                     .map(|it| DirectorySettings::of_record(&it)),
             };
-            let own = self.read_directory_settings(dir, None, true)?;
+            let own = self.read_directory_settings(dir)?;
             if stored.transpose()?.is_some_and(|stored| !stored.has_same_permissions_as(&own)) {
                 return Ok(false);
             }
