@@ -50,12 +50,18 @@ fn parse_seconds(text: &str) -> Result<u64> {
     }
 }
 
-/// Pins or unpins every file. With `seconds`, the pins end after that time. A failure does not stop the other files, unless
-/// the tenant has no room for a timed pin.
-pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Result<(), EarlyExit> {
-    let task = seconds.map_or(if pinned { HelperProcessTask::Pin } else { HelperProcessTask::Unpin }, |_| {
-        HelperProcessTask::Retain
-    });
+/// Pins every file. With `seconds`, the pins end after that time.
+pub(super) fn pin(files: &[PathBuf], seconds: Option<u64>) -> Result<(), EarlyExit> {
+    let task = if seconds.is_some() { HelperProcessTask::Retain } else { HelperProcessTask::Pin };
+    run(task, files, seconds)
+}
+
+pub(super) fn unpin(files: &[PathBuf]) -> Result<(), EarlyExit> {
+    run(HelperProcessTask::Unpin, files, None)
+}
+
+/// Runs `task` on every file. A failure does not stop the other files, unless the tenant has no room for a timed pin.
+fn run(task: HelperProcessTask, files: &[PathBuf], seconds: Option<u64>) -> Result<(), EarlyExit> {
     let seconds = seconds.map(|seconds| PathBuf::from(seconds.to_string()));
     let start = |files: &[PathBuf]| MountCallHelperProcess::start(task, seconds.iter().chain(files));
     let mut relay = start(files)?;
@@ -81,7 +87,7 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
                 format!("cannot pin {} for a time: it is not a key", file.display()),
             ))
         } else {
-            said.and_then(|said| explain_pin_failure(file, pinned, said))
+            said.and_then(|said| explain_pin_failure(file, task, said))
         };
         if let Err(e) = done {
             print_to_stderr(&e.to_string());
@@ -131,8 +137,9 @@ fn warn_if_path_in_stand_in_store(path: &Path) -> bool {
     mount.is_some_and(|mount| control_client::query_and_warn_if_stand_in_store(&mount.mountpoint))
 }
 
-fn explain_pin_failure(file: &Path, pinned: bool, said: io::Result<bool>) -> Result<()> {
-    let what = format!("cannot {} {}", if pinned { "pin" } else { "unpin" }, file.display());
+fn explain_pin_failure(file: &Path, task: HelperProcessTask, said: io::Result<bool>) -> Result<()> {
+    let verb = if task == HelperProcessTask::Unpin { "unpin" } else { "pin" };
+    let what = format!("cannot {verb} {}", file.display());
     match said {
         Ok(true) => Ok(()),
         Ok(false) => Err(Error::new(Kind::Unsupported, format!("{what}: it is not on a fencefs mount"))),
@@ -153,16 +160,18 @@ fn explain_pin_failure(file: &Path, pinned: bool, said: io::Result<bool>) -> Res
 #[cfg(test)]
 mod tests {
     use super::super::relay::set_xattr_if_on_fencefs;
+    use super::HelperProcessTask::{Pin, Unpin};
     use super::*;
 
     #[test]
     fn files_elsewhere_are_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let told = |file: &Path, pinned| {
-            let said = set_xattr_if_on_fencefs(file, "user.fencefs.pin", if pinned { b"1" } else { b"0" });
-            explain_pin_failure(file, pinned, said).unwrap_err().to_string()
+        let told = |file: &Path, task| {
+            let said =
+                set_xattr_if_on_fencefs(file, "user.fencefs.pin", if task == Pin { b"1" } else { b"0" });
+            explain_pin_failure(file, task, said).unwrap_err().to_string()
         };
-        assert!(told(file.path(), true).ends_with("it is not on a fencefs mount"));
-        assert!(told(Path::new("/no/such/file"), false).starts_with("cannot unpin /no/such/file: "));
+        assert!(told(file.path(), Pin).ends_with("it is not on a fencefs mount"));
+        assert!(told(Path::new("/no/such/file"), Unpin).starts_with("cannot unpin /no/such/file: "));
     }
 }

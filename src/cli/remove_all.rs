@@ -167,7 +167,10 @@ fn report_lost_daemon(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllAr
 
 /// Opens the control file. This waits for as long as the daemon's scan of the store advances, unless `--timeout` is given.
 fn open_control(args: &RemoveAllArgs, limit: Duration) -> Result<ControlClient> {
-    ControlClient::open_with_wait_policy(&args.mountpoint, limit, args.timeout.is_none())
+    match args.timeout {
+        None => ControlClient::open(&args.mountpoint, limit),
+        Some(_) => ControlClient::open_without_awaiting_store(&args.mountpoint, limit),
+    }
 }
 
 /// The removal's scope for the control file: `tenant=NAME` or `scope=global`. `None` if no option or path names one.

@@ -72,9 +72,7 @@ impl Report {
                 "filesystem": self.rates(row, MeasuredFilesystem::Filesystem),
             })
         };
-        let rows = |parallel| {
-            self.rows.iter().filter(|it| it.is_parallel_get == parallel).map(row).collect::<Vec<_>>()
-        };
+        let (parallel, single): (Vec<_>, Vec<_>) = self.rows.iter().partition(|it| it.is_parallel_get);
         let object = json!({
             "ok": true,
             "store": target.store.to_string_lossy(),
@@ -83,8 +81,8 @@ impl Report {
             "quota_bytes": self.status.quota_bytes,
             "bytes_per_token": self.bytes_per_token,
             "quota_tokens": self.bytes_per_token.map(|bytes| self.status.quota_bytes / bytes),
-            "rows": rows(false),
-            "parallel_rows": rows(true),
+            "rows": single.into_iter().map(row).collect::<Vec<_>>(),
+            "parallel_rows": parallel.into_iter().map(row).collect::<Vec<_>>(),
             "notes": self.notes,
         });
         format!("{object}\n")
@@ -138,15 +136,14 @@ impl Report {
             format_size(self.status.quota_bytes),
             HumanCount(self.status.quota_bytes / bytes)
         )];
-        let gets = |parallel| {
-            self.rows.iter().filter(move |row| row.operation == "get" && row.is_parallel_get == parallel)
-        };
+        let gets = self.rows.iter().filter(|row| row.operation == "get");
+        let (parallel, single): (Vec<_>, Vec<_>) = gets.partition(|row| row.is_parallel_get);
         let tokens = |row: &OperationTotals| {
             format_whole_number(
                 self.rates(row, MeasuredFilesystem::Mount).tokens_per_second.unwrap_or_default(),
             )
         };
-        lines.extend(gets(false).zip(gets(true)).map(|(one, many)| {
+        lines.extend(single.into_iter().zip(parallel).map(|(one, many)| {
             let engine = one.engine;
             let size = format_size(one.value_bytes as u64);
             format!(

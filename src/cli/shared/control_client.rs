@@ -57,17 +57,18 @@ impl<T> std::ops::Deref for Reply<T> {
 impl ControlClient {
     /// Opens the control file of the mount or tenant's directory at `mountpoint`. The open and each reply may take `limit`.
     pub(in crate::cli) fn open(mountpoint: &Path, limit: Duration) -> Result<Self> {
-        Self::open_with_wait_policy(mountpoint, limit, true)
+        let relay = MountCallHelperProcess::start(HelperProcessTask::Control, [mountpoint])?;
+        Self::open_through(relay, mountpoint, limit)
     }
 
-    /// Like [`Self::open`], but progress in opening or closing the store restarts the timeout only with `awaits_store`.
-    pub(in crate::cli) fn open_with_wait_policy(
-        mountpoint: &Path,
-        limit: Duration,
-        awaits_store: bool,
-    ) -> Result<Self> {
+    /// Like [`Self::open`], but progress in opening or closing the store does not restart the timeout.
+    pub(in crate::cli) fn open_without_awaiting_store(mountpoint: &Path, limit: Duration) -> Result<Self> {
         let mut relay = MountCallHelperProcess::start(HelperProcessTask::Control, [mountpoint])?;
-        relay.awaits_store = awaits_store;
+        relay.awaits_store = false;
+        Self::open_through(relay, mountpoint, limit)
+    }
+
+    fn open_through(mut relay: MountCallHelperProcess, mountpoint: &Path, limit: Duration) -> Result<Self> {
         relay.receive::<()>(limit, mountpoint)?.map_err(|e| explain_file_error(mountpoint, e))?;
         Ok(ControlClient { relay, mountpoint: mountpoint.to_owned(), limit })
     }

@@ -45,8 +45,12 @@ pub(in crate::cli) struct ConfigMistake {
     pub(in crate::cli) cure: String,
 }
 
-fn mistake(is_fatal: bool, message: impl Into<String>, cure: impl Into<String>) -> ConfigMistake {
-    ConfigMistake { is_fatal, message: message.into(), cure: cure.into() }
+fn warning(message: impl Into<String>, cure: impl Into<String>) -> ConfigMistake {
+    ConfigMistake { is_fatal: false, message: message.into(), cure: cure.into() }
+}
+
+fn fatal(message: impl Into<String>, cure: impl Into<String>) -> ConfigMistake {
+    ConfigMistake { is_fatal: true, ..warning(message, cure) }
 }
 
 /// The configuration file of a process's systemd unit, from its `environ`.
@@ -71,15 +75,17 @@ pub(in crate::cli) fn check(file: &Path, words: &[String]) -> Vec<ConfigMistake>
     let read =
         std::fs::File::open(file).and_then(|file| file.take(MAX_CONF_FILE_BYTES + 1).read_to_end(&mut bytes));
     let mut found = match read {
-        Err(e) => vec![mistake(lacks_path, format!("cannot read it: {e}"), example)],
-        Ok(length) if length as u64 > MAX_CONF_FILE_BYTES => {
-            vec![mistake(true, "it is larger than 1 MiB", example)]
+        Err(e) => {
+            vec![ConfigMistake { is_fatal: lacks_path, ..warning(format!("cannot read it: {e}"), example) }]
         }
-        Ok(_) if bytes.contains(&0) => vec![mistake(true, "it is UTF-16, or not text", "save it as UTF-8")],
+        Ok(length) if length as u64 > MAX_CONF_FILE_BYTES => {
+            vec![fatal("it is larger than 1 MiB", example)]
+        }
+        Ok(_) if bytes.contains(&0) => vec![fatal("it is UTF-16, or not text", "save it as UTF-8")],
         Ok(_) => find_mistakes_in_text(&String::from_utf8_lossy(&bytes), words),
     };
     if lacks_path && !found.iter().any(|found| found.is_fatal) {
-        found.push(mistake(true, "it must set STORE and MOUNTPOINT", example));
+        found.push(fatal("it must set STORE and MOUNTPOINT", example));
     }
     for found in &mut found {
         found.message = format!("{}: {}", file.display(), found.message);
@@ -102,22 +108,19 @@ fn find_mistakes_in_text(text: &str, words: &[String]) -> Vec<ConfigMistake> {
                         .iter()
                         .any(|it| name == *it || value.text.contains(&format!("\n{it}="))),
                 };
-                Some(mistake(is_lost, "a quote is never closed", "close it"))
+                Some(ConfigMistake { is_fatal: is_lost, ..warning("a quote is never closed", "close it") })
             }
             (Some(value), _) if value.text.contains(char::REPLACEMENT_CHARACTER) => {
-                Some(mistake(true, "it is not UTF-8", "save the file as UTF-8"))
+                Some(fatal("it is not UTF-8", "save the file as UTF-8"))
             }
-            _ if entry.follows_continued_comment => Some(mistake(
-                false,
+            _ if entry.follows_continued_comment => Some(warning(
                 "the comment above ends with a backslash, so systemd before 254 skips this line",
                 "remove the backslash",
             )),
             (Some(value), Some(last)) if last.line == entry.line => check_value(&entry.name, value),
-            (Some(_), Some(last)) => Some(mistake(
-                false,
-                format!("line {} replaces this {}", last.line, entry.name),
-                "keep one line",
-            )),
+            (Some(_), Some(last)) => {
+                Some(warning(format!("line {} replaces this {}", last.line, entry.name), "keep one line"))
+            }
             _ => check_unknown_setting(entry, &in_force, words),
         }?;
         Some(ConfigMistake { message: format!("line {}: {}", entry.line, found.message), ..found })
@@ -136,14 +139,11 @@ fn check_value(name: &str, value: &ConfValue) -> Option<ConfigMistake> {
     } else {
         let space = describe_non_ascii_space(&value.text)?;
         // This is only a warning, since a path with such a space is still a valid place to create a store.
-        return Some(mistake(
-            false,
-            format!("{name} has {space}"),
-            "remove it, or type a plain space instead",
-        ));
+        return Some(warning(format!("{name} has {space}"), "remove it, or type a plain space instead"));
     };
     // Only a suspicious path that does not exist is fatal. Stray words in OPTIONS are left to the argument parser.
-    Some(mistake(is_path && !Path::new(&value.text).exists(), message, cure))
+    let is_fatal = is_path && !Path::new(&value.text).exists();
+    Some(ConfigMistake { is_fatal, message, cure: cure.into() })
 }
 
 /// Finds the mistake, if any, in a line that sets none of DRIVE, STORE, MOUNTPOINT and OPTIONS.
@@ -159,7 +159,7 @@ fn check_unknown_setting(
     if unmarked.starts_with("--") {
         let cure =
             "put them on the line of OPTIONS, or end each line before with a backslash and LF, not CRLF";
-        return Some(mistake(true, "systemd ignores these options", cure));
+        return Some(fatal("systemd ignores these options", cure));
     }
     let name = unmarked.split_whitespace().find(|word| *word != "export").unwrap_or_default();
     let letters = name.replace(|c: char| !c.is_ascii_alphanumeric(), "").to_ascii_uppercase();
@@ -186,7 +186,7 @@ fn check_unknown_setting(
         let cure = "it reads DRIVE, STORE, MOUNTPOINT and OPTIONS, as in OPTIONS=--size 2TiB";
         (format!("the unit does not read {name}"), cure.into())
     };
-    Some(mistake(is_lost, message, cure))
+    Some(ConfigMistake { is_fatal: is_lost, message, cure })
 }
 
 /// A line that is no comment, with its continuation lines.

@@ -40,9 +40,10 @@ pub(super) fn render(object: &Value, as_json: bool) -> Result<String> {
 
 /// Formats a quota, its hit ratio and the estimates for other quotas as a row. `None` while there is too little traffic.
 fn format_estimate_cells(of: &HitRatioEstimatesByQuota) -> Option<String> {
-    let cell = |ratio: f64, filled| format!("{:>6.1} %{}", ratio * 100.0, if filled { ' ' } else { '*' });
-    let others: String = of.estimates.iter().map(|it| cell(it.hit_ratio, it.filled)).collect();
-    Some(format!("{:>10}{}{others}", format_size(of.quota_bytes), cell(of.hit_ratio?, true)))
+    let cell = |ratio: f64, mark: char| format!("{:>6.1} %{mark}", ratio * 100.0);
+    let others: String =
+        of.estimates.iter().map(|it| cell(it.hit_ratio, if it.filled { ' ' } else { '*' })).collect();
+    Some(format!("{:>10}{}{others}", format_size(of.quota_bytes), cell(of.hit_ratio?, ' ')))
 }
 
 #[cfg(test)]
