@@ -190,7 +190,7 @@ fn serve_client(client: &Client, page: &Page) -> io::Result<()> {
     let mut request = Vec::new();
     while !has_complete_http_header(&request) {
         if request.len() >= limits::SCRAPE_BYTES {
-            return reply(stream, REQUEST_TOO_LONG, false);
+            return reply(stream, REQUEST_TOO_LONG);
         }
         stream.set_read_timeout(Some(time_left(deadline)?))?;
         let mut part = [0; 1024];
@@ -200,13 +200,13 @@ fn serve_client(client: &Client, page: &Page) -> io::Result<()> {
         }
     }
     client.has_asked.store(true, Ordering::Relaxed);
-    match parse_request(&request) {
-        Ok(asked) => match page(&asked) {
-            Some(text) => reply(stream, ("200 OK", &text), asked.head_only),
-            None => reply(stream, NOT_READY_YET_REPLY, asked.head_only),
-        },
-        Err(refusal) => reply(stream, refusal, false),
-    }
+    let asked = match parse_request(&request) {
+        Ok(asked) => asked,
+        Err(refusal) => return reply(stream, refusal),
+    };
+    let text = page(&asked);
+    let answer = text.as_deref().map_or(NOT_READY_YET_REPLY, |text| ("200 OK", text));
+    if asked.head_only { send_and_close(stream, &[&head_of(answer)]) } else { reply(stream, answer) }
 }
 
 fn has_complete_http_header(request: &[u8]) -> bool {
@@ -249,14 +249,21 @@ pub fn judges(request: &[u8]) {
     }
 }
 
-fn reply(mut stream: &TcpStream, (status, body): HttpReply<'_>, head_only: bool) -> io::Result<()> {
-    let head = format!(
+fn reply(stream: &TcpStream, (status, body): HttpReply<'_>) -> io::Result<()> {
+    send_and_close(stream, &[&head_of((status, body)), body])
+}
+
+fn head_of((status, body): HttpReply<'_>) -> String {
+    format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
          Connection: close\r\n\r\n",
         body.len()
-    );
+    )
+}
+
+fn send_and_close(mut stream: &TcpStream, parts: &[&str]) -> io::Result<()> {
     let deadline = Instant::now() + REPLY_TIME;
-    for part in [head.as_str(), if head_only { "" } else { body }] {
+    for part in parts {
         let mut rest = part.as_bytes();
         while !rest.is_empty() {
             stream.set_write_timeout(Some(time_left(deadline)?))?;

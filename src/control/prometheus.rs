@@ -100,7 +100,7 @@ impl Metrics {
         debug_assert!(is_valid_name(name), "{name:?} is no metric name");
         debug_assert!(!self.text.contains(&format!("# TYPE {name} ")), "{name} is begun twice");
         self.text.push_str(&format!("# HELP {name} "));
-        escape(&mut self.text, help, false);
+        escape(&mut self.text, help, &['\\', '\n']);
         self.text.push_str(&format!("\n# TYPE {name} {kind}\n"));
         Family { text: &mut self.text, name }
     }
@@ -137,7 +137,7 @@ impl Family<'_> {
             self.text.push(if at == 0 { '{' } else { ',' });
             self.text.push_str(label);
             self.text.push_str("=\"");
-            escape(self.text, text, true);
+            escape(self.text, text, &['\\', '\n', '"']);
             self.text.push('"');
         }
         if !labels.is_empty() {
@@ -155,13 +155,13 @@ fn is_valid_name(name: &str) -> bool {
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
 }
 
-fn escape(out: &mut String, text: &str, quoted: bool) {
+/// Appends `text`, with a backslash before each of the `special` characters.
+fn escape(out: &mut String, text: &str, special: &[char]) {
     for c in text.chars() {
         match c {
-            '\\' => out.push_str("\\\\"),
+            c if !special.contains(&c) => out.push(c),
             '\n' => out.push_str("\\n"),
-            '"' if quoted => out.push_str("\\\""),
-            c => out.push(c),
+            c => out.extend(['\\', c]),
         }
     }
 }

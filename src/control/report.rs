@@ -93,7 +93,8 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
     let names = of_store.tenants.iter().map(|tenant| tenant.name.as_str());
     let busy = names.filter(|name| steps.iter().any(|it| it.is_for_tenant(name)));
     let own_steps = |name: &str| {
-        (name.to_owned(), long_step_progress_counts(steps.iter().filter(|it| it.is_for_tenant(name)), true))
+        let own = steps.iter().filter(|step| step.is_for_tenant(name));
+        (name.to_owned(), own.map(|step| (step.phase.name().to_owned(), Some(step.count))).collect())
     };
     // The lock must not be held while the rest is gathered.
     let serving = removals.serving.lock().clone();
@@ -150,7 +151,7 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
         passthrough: Some(facts.passthrough),
         tells_clients_apart: Some(facts.tells_clients_apart),
         serving,
-        steps: long_step_progress_counts(steps.iter(), audience.is_store()),
+        steps: long_step_progress_counts(&steps, audience),
         tenant_steps: Some(busy.map(own_steps).collect()),
         coordinator: Some(removals.coordinator()),
         // While the ledger does not answer, show the latest generation that this store has applied.
@@ -249,11 +250,11 @@ fn visible_options_in_force(removals: &Removals, is_for_tenant: bool) -> Vec<Str
 }
 
 /// Maps each long task that is making progress to its count. A tenant gets no counts that may reveal other tenants' keys.
-fn long_step_progress_counts<'a>(
-    steps: impl Iterator<Item = &'a RecentlyAdvancedStep>,
-    with_counts: bool,
-) -> ProgressByStep {
-    steps.map(|step| (step.phase.name().to_owned(), with_counts.then_some(step.count))).collect()
+fn long_step_progress_counts(steps: &[RecentlyAdvancedStep], audience: &Audience) -> ProgressByStep {
+    steps
+        .iter()
+        .map(|step| (step.phase.name().to_owned(), audience.is_store().then_some(step.count)))
+        .collect()
 }
 
 /// The number of directories of these tenants, and the bytes of the directories' records.
