@@ -285,7 +285,7 @@ impl Store {
     /// Ends all mutations and writes the state of a clean stop. Called once, after the last mount is gone.
     pub(crate) fn close(&self) -> Result<()> {
         self.stop_periodic_threads();
-        self.base.disk.delete_idle_precreated_files(true);
+        self.base.disk.delete_all_precreated_files();
         self.survivors.stop_polling_open_files();
         self.survivors.save_puts_at_stop();
         self.disk_check.delete_values_with_write_errors()?;

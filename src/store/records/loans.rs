@@ -3,19 +3,19 @@
 
 use super::Records;
 use crate::key::{RecordKind, Tenant};
-use crate::store::base::index::loans::MaybeOpenDeletedRecord;
+use crate::store::base::index::loans::{DeletedBy, MaybeOpenDeletedRecord};
 use crate::store::base::index::{Index, NOWHERE, NodeId, ROOT};
 use crate::store::base::threads::turn::Turn;
 
 impl Records {
     /// Checks up to `most` of the most recently deleted records, and counts the bytes of those that are still open.
     pub(in crate::store) fn account_for_open_deleted_records(&self, most: usize) {
-        self.probe_deleted_records_batch(most, false);
+        self.probe_deleted_records_batch(most, DeletedBy::Other);
     }
 
     /// Counts the bytes of deleted records that are still open, for one time slice. Returns `true` if time ran out first.
     pub(in crate::store) fn account_open_deleted_records_in_slice(&self, turn: Turn) -> bool {
-        while self.probe_deleted_records_batch(1, false) {
+        while self.probe_deleted_records_batch(1, DeletedBy::Other) {
             if turn.is_over() {
                 return true;
             }
@@ -25,12 +25,12 @@ impl Records {
 
     /// Checks which records that removals deleted are still open. Stops at the first that is still in the trash.
     pub(in crate::store) fn account_for_open_removed_records(&self) {
-        self.probe_deleted_records_batch(usize::MAX, true);
+        self.probe_deleted_records_batch(usize::MAX, DeletedBy::Removal);
     }
 
     /// Checks all newly deleted records, and stops counting those that were open earlier and have since been closed.
     pub(in crate::store) fn poll_deleted_open_records(&self) {
-        self.probe_deleted_records_batch(usize::MAX, false);
+        self.probe_deleted_records_batch(usize::MAX, DeletedBy::Other);
         self.account_for_open_removed_records();
         self.base.index.lock().loans.closed.clear();
         self.uncount_vanished_records(self.tracked_deleted_open_records());
@@ -59,12 +59,11 @@ impl Records {
     }
 
     /// Checks up to `most` deleted records. Returns `false` if none is left, or if one must be checked again later.
-    fn probe_deleted_records_batch(&self, most: usize, of_removals: bool) -> bool {
+    fn probe_deleted_records_batch(&self, most: usize, by: DeletedBy) -> bool {
         for _ in 0..most {
             let mut index = self.base.index.lock();
-            let may_be_in_trash = of_removals && index.has_undeleted();
-            let loans = &mut index.loans;
-            let Some(loan) = (if of_removals { &mut loans.removed } else { &mut loans.deleted }).pop() else {
+            let may_be_in_trash = by == DeletedBy::Removal && index.has_undeleted();
+            let Some(loan) = index.loans.unchecked_mut(by).pop() else {
                 return false;
             };
             drop(index);
@@ -79,7 +78,7 @@ impl Records {
                 Ok(found) if found.is_none() || !may_be_in_trash => {}
                 // The stat failed, or the record may still be in the trash. Check it again in the next round.
                 _ => {
-                    index.queue_deleted_record_for_open_check(loan, of_removals);
+                    index.queue_deleted_record_for_open_check(loan, by);
                     return false;
                 }
             }
@@ -114,7 +113,7 @@ impl Records {
             tenant: node.tenant,
             node: NOWHERE,
         };
-        index.queue_deleted_record_for_open_check(loan, false);
+        index.queue_deleted_record_for_open_check(loan, DeletedBy::Other);
     }
 }
 

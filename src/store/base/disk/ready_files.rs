@@ -65,10 +65,18 @@ impl Disk {
         }
     }
 
-    /// Deletes the precreated empty files if no client has created a temporary file lately, or if the store `is_closing`.
-    pub(in crate::store) fn delete_idle_precreated_files(&self, is_closing: bool) {
+    /// Deletes the precreated empty files if no client has created a temporary file lately.
+    pub(in crate::store) fn delete_idle_precreated_files(&self) {
+        self.delete_precreated_files_if_idle_for(PRECREATED_FILES_IDLE_TIMEOUT);
+    }
+
+    pub(in crate::store) fn delete_all_precreated_files(&self) {
+        self.delete_precreated_files_if_idle_for(Duration::ZERO);
+    }
+
+    fn delete_precreated_files_if_idle_for(&self, time: Duration) {
         let mut ready = self.ready.lock();
-        ready.wanted.take_if(|(_, at)| is_closing || at.elapsed() >= PRECREATED_FILES_IDLE_TIMEOUT);
+        ready.wanted.take_if(|(_, at)| at.elapsed() >= time);
         let unwanted = if ready.wanted.is_none() { std::mem::take(&mut *ready).files } else { return };
         drop(ready);
         unwanted.iter().for_each(|file| self.delete_precreated_file(file));

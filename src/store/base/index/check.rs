@@ -214,7 +214,11 @@ impl Index {
             (false, true) => found.push(format!("node {slot} is a key but is not in the eviction order")),
             _ => {}
         }
-        found.extend(self.deadlines.check_node_invariants(id, is_key && !node.pinned));
+        found.extend(if is_key && !node.pinned {
+            self.deadlines.check_life_is_queued(id)
+        } else {
+            self.deadlines.check_has_no_life(id)
+        });
         if node.state != NodeState::Linked || self.is_pathless_dir(slot) {
             return;
         }
@@ -249,6 +253,6 @@ impl Index {
         }
         found.extend(self.check_retentions());
         let gone = self.deadlines.expiring_keys().filter(|id| self.get(*id).is_err());
-        found.extend(gone.filter_map(|id| self.deadlines.check_node_invariants(id, false)));
+        found.extend(gone.filter_map(|id| self.deadlines.check_has_no_life(id)));
     }
 }

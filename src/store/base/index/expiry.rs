@@ -23,7 +23,7 @@ pub struct KeyExpiryData {
 }
 
 /// The keys that have a time to live. INVARIANT: `queue` has each of them once, at the time in `lives`
-/// ([`Deadlines::check_node_invariants`]).
+/// ([`Deadlines::check_life_is_queued`]).
 #[derive(Debug, Default)]
 pub struct Deadlines {
     lives: SplitMap<NodeId, (KeyExpiryData, Timespec)>,
@@ -71,12 +71,14 @@ impl Deadlines {
         }
     }
 
-    /// Checks the invariants for one node, and returns a sentence if one is violated.
-    pub(super) fn check_node_invariants(&self, id: NodeId, may_expire: bool) -> Option<String> {
+    /// Checks a node that must not expire, and returns a sentence if it has a time to live.
+    pub(super) fn check_has_no_life(&self, id: NodeId) -> Option<String> {
+        self.lives.get(&id).map(|_| format!("node {} has a time to live but is not a key", id.slot()))
+    }
+
+    /// Checks a key that may expire, and returns a sentence if the queue lacks its time to live.
+    pub(super) fn check_life_is_queued(&self, id: NodeId) -> Option<String> {
         let (_, due_at) = self.lives.get(&id)?;
-        if !may_expire {
-            return Some(format!("node {} has a time to live but is not a key", id.slot()));
-        }
         let is_queued = self.queue.contains(&(*due_at, id));
         (!is_queued).then(|| format!("node {} has a time to live but is not in the expiry queue", id.slot()))
     }
@@ -193,7 +195,7 @@ mod tests {
         }
         assert_eq!(
             (
-                [a, b, c].map(|id| deadlines.check_node_invariants(id, true)),
+                [a, b, c].map(|id| deadlines.check_life_is_queued(id)),
                 deadlines.describe_queue_length_mismatch()
             ),
             Default::default()
@@ -210,15 +212,12 @@ mod tests {
         assert_eq!((deadlines.expiry_data_of(b), deadlines.expiry_data_of(a)), (None, Some(life)));
         assert_eq!(
             (
-                [a, b, c].map(|id| deadlines.check_node_invariants(id, true)),
+                [a, b, c].map(|id| deadlines.check_life_is_queued(id)),
                 deadlines.describe_queue_length_mismatch()
             ),
             Default::default()
         );
-        assert_eq!(
-            deadlines.check_node_invariants(a, false).unwrap(),
-            "node 1 has a time to live but is not a key"
-        );
+        assert_eq!(deadlines.check_has_no_life(a).unwrap(), "node 1 has a time to live but is not a key");
     }
 
     #[test]

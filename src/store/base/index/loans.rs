@@ -20,6 +20,13 @@ pub(in crate::store) struct MaybeOpenDeletedRecord {
     pub(in crate::store) node: NodeId,
 }
 
+/// What has deleted a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum DeletedBy {
+    Removal,
+    Other,
+}
+
 #[derive(Default)]
 pub(in crate::store) struct DeletedRecordsClientsMayHold {
     /// Whether any daemon has ever passed the descriptor of one of this store's records to a client.
@@ -37,6 +44,16 @@ pub(in crate::store) struct DeletedRecordsClientsMayHold {
 tables!(DeletedRecordsClientsMayHold { deleted, removed, kept_open, closed });
 
 impl DeletedRecordsClientsMayHold {
+    pub(in crate::store) fn unchecked_mut(
+        &mut self,
+        by: DeletedBy,
+    ) -> &mut ChunkedVec<MaybeOpenDeletedRecord> {
+        match by {
+            DeletedBy::Removal => &mut self.removed,
+            DeletedBy::Other => &mut self.deleted,
+        }
+    }
+
     /// Whether no deleted record needs to be polled for its last close.
     pub(in crate::store) fn has_nothing_to_poll(&self) -> bool {
         self.removed.len() == 0 && self.kept_open.is_empty()
@@ -48,11 +65,11 @@ impl Index {
     pub(in crate::store) fn queue_deleted_record_for_open_check(
         &mut self,
         loan: MaybeOpenDeletedRecord,
-        is_removed: bool,
+        by: DeletedBy,
     ) {
         if self.loans.has_lent && loan.handle.is_known() {
             self.tenant_numbers.count_nodes(loan.tenant, 1);
-            if is_removed { &mut self.loans.removed } else { &mut self.loans.deleted }.push(loan);
+            self.loans.unchecked_mut(by).push(loan);
         }
     }
 

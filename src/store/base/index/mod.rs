@@ -311,7 +311,7 @@ impl Index {
         self.set_unlinked_bytes(id, blocks * 512);
         self.queue_deleted_record_for_open_check(
             loans::MaybeOpenDeletedRecord { handle, tenant, node: id },
-            self.is_hidden_by_removal(id),
+            if self.is_hidden_by_removal(id) { loans::DeletedBy::Removal } else { loans::DeletedBy::Other },
         );
         self.set_blocks(id, 0)?;
         self.set_pin_and_update_totals(id, false)?;

@@ -209,10 +209,10 @@ pub trait Policy: Send {
 pub fn new(name: PolicyName, options: EvictOptions) -> Box<dyn Policy> {
     match name {
         PolicyName::Fifo => Box::new(one_list::SingleListPolicy::fifo()),
-        PolicyName::Lru => Box::new(one_list::SingleListPolicy::lru(false)),
-        PolicyName::LruChain => Box::new(one_list::SingleListPolicy::lru(true)),
-        PolicyName::Mq => Box::new(mq::MultiQueuePolicy::new(options, false)),
-        PolicyName::MqChain => Box::new(mq::MultiQueuePolicy::new(options, true)),
+        PolicyName::Lru => Box::new(one_list::SingleListPolicy::lru()),
+        PolicyName::LruChain => Box::new(one_list::SingleListPolicy::lru_chain()),
+        PolicyName::Mq => Box::new(mq::MultiQueuePolicy::mq(options)),
+        PolicyName::MqChain => Box::new(mq::MultiQueuePolicy::mq_chain(options)),
     }
 }
 

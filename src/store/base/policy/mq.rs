@@ -59,15 +59,19 @@ pub(super) struct MultiQueuePolicy {
 tables!(MultiQueuePolicy { links, queues, ghosts });
 
 impl MultiQueuePolicy {
-    pub(super) fn new(options: EvictOptions, chain: bool) -> MultiQueuePolicy {
+    pub(super) fn mq(options: EvictOptions) -> MultiQueuePolicy {
         MultiQueuePolicy {
             links: SlotLinkTable::default(),
             queues: vec![SlotList::default(); options.queues.into()],
             ghosts: EvictedKeyHistory::default(),
             clock: 0,
             options,
-            chain,
+            chain: false,
         }
+    }
+
+    pub(super) fn mq_chain(options: EvictOptions) -> MultiQueuePolicy {
+        MultiQueuePolicy { chain: true, ..MultiQueuePolicy::mq(options) }
     }
 
     /// The queue that a key of this frequency enters when it is used.

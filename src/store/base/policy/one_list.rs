@@ -20,8 +20,12 @@ impl SingleListPolicy {
         SingleListPolicy::default()
     }
 
-    pub(super) fn lru(chain: bool) -> SingleListPolicy {
-        SingleListPolicy { moves: true, chain, ..SingleListPolicy::default() }
+    pub(super) fn lru() -> SingleListPolicy {
+        SingleListPolicy { moves: true, ..SingleListPolicy::default() }
+    }
+
+    pub(super) fn lru_chain() -> SingleListPolicy {
+        SingleListPolicy { chain: true, ..SingleListPolicy::lru() }
     }
 
     fn place(&mut self, slot: Slot, after: Option<Slot>) {

@@ -34,6 +34,13 @@ use crate::store::records::tenant_limits::read_writes;
 /// The mode of a tenant for which nobody has chosen one.
 pub(crate) const NEW_TENANT_MODE: u32 = 0o700;
 
+/// When a tenant is loaded into the index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LoadedAt {
+    StoreStart,
+    TenantCreation,
+}
+
 impl TenantEditor {
     /// Loads the tenants on the disk into the index, and creates `default` if it is missing. Other entries are left alone.
     pub(in crate::store) fn load_tenants(&self) -> Result<()> {
@@ -41,7 +48,7 @@ impl TenantEditor {
             let shown = entry.name.escape_ascii().to_string();
             match Tenant::new(&entry.name) {
                 Ok(tenant) if entry.kind == EntryType::Dir => {
-                    self.load_tenant_into_index(&tenant, false)?;
+                    self.load_tenant_into_index(&tenant, LoadedAt::StoreStart)?;
                 }
                 _ => log::warn!("data/t/{shown} is not a tenant directory; it is left where it is"),
             }
@@ -49,12 +56,12 @@ impl TenantEditor {
         let default = Tenant::default_tenant();
         if self.base.index.lock().child(ROOT, DEFAULT_TENANT.as_bytes()).is_none() {
             self.base.disk.tenants_dir().ensure_dir(DEFAULT_TENANT, NEW_TENANT_MODE)?;
-            self.load_tenant_into_index(&default, false)?;
+            self.load_tenant_into_index(&default, LoadedAt::StoreStart)?;
         }
         Ok(())
     }
 
-    fn load_tenant_into_index(&self, tenant: &Tenant, is_new: bool) -> Result<NodeId> {
+    fn load_tenant_into_index(&self, tenant: &Tenant, at: LoadedAt) -> Result<NodeId> {
         let top = self.base.disk.tenants_dir().open_dir(tenant.as_str())?;
         let (epoch, is_pending) = self.latest_removal_epoch(tenant);
         self.check_and_trash_stale_epoch_dirs(tenant, &top, epoch, is_pending)?;
@@ -67,7 +74,7 @@ impl TenantEditor {
         match made {
             // The disk is too full to create the epoch directory, which an interrupted mkdir or rmdir of the tenant
             // left missing. Carry on: the first write creates it.
-            Err(e) if e.is_full_disk() && !is_new => {
+            Err(e) if e.is_full_disk() && at == LoadedAt::StoreStart => {
                 log::info!("tenant {tenant} has no epoch directory yet: {e}");
             }
             made => made.map_err(|e| e.context(format!("data/t/{tenant}")))?,
@@ -194,7 +201,7 @@ impl TenantEditor {
             self.base.disk.chown_unless_daemon_owned(&top, uid, gid)?;
             top.ensure_dir(&epoch, 0o700)?;
             drop(top);
-            self.load_tenant_into_index(&tenant, true)
+            self.load_tenant_into_index(&tenant, LoadedAt::TenantCreation)
         })();
         if made.is_err() {
             let tenants = self.base.disk.tenants_dir();

@@ -43,6 +43,7 @@ use crate::store::base::index::{Node, NodeId, NodeState};
 use crate::store::base::threads::worker::start_thread;
 
 const PROBE_WAIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const KERNEL_LOG_ADVICE: &str = " (the kernel's log says more)";
 
 fn is_value(node: &Node) -> bool {
     node.state == NodeState::Linked && node.dir.is_none()
@@ -135,7 +136,7 @@ impl DiskCheck {
             );
         }
         if let Some(failure) = health.status().failure.filter(|_| !needs_recovery) {
-            self.set_last_disk_error(&failure.cause, true);
+            self.set_last_disk_error(&failure.cause, KERNEL_LOG_ADVICE);
         }
         health.set_last_check_time_to_now();
     }
@@ -249,7 +250,7 @@ impl DiskCheck {
         }
         self.set_last_disk_error(
             &error.os_message().unwrap_or_else(|| "a record is damaged".to_owned()),
-            is_failure,
+            if is_failure { KERNEL_LOG_ADVICE } else { "" },
         );
         if is_failure {
             self.base.disk.health().request_check();
@@ -257,8 +258,7 @@ impl DiskCheck {
     }
 
     /// Sets `last_error`, which all tenants can read, so `cause` names no key. The store's path is public anyway.
-    fn set_last_disk_error(&self, cause: &str, is_failure: bool) {
-        let advice = if is_failure { " (the kernel's log says more)" } else { "" };
+    fn set_last_disk_error(&self, cause: &str, advice: &str) {
         self.base
             .errors
             .note_error(format!("the disk of the store {}: {cause}{advice}", self.base.root.path.display()));

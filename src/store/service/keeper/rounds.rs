@@ -55,7 +55,7 @@ impl Keeper {
                 is_work_left |= keeper.evictor.run_background_eviction_round(Turn::begin());
                 keeper.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, Turn::begin());
                 keeper.base.disk.open_shard_dir_cache().close_all_if_expired(Instant::now());
-                keeper.base.disk.delete_idle_precreated_files(false);
+                keeper.base.disk.delete_idle_precreated_files();
                 keeper.recovery.save_eviction_order_if_due();
                 keeper.survivors.poll_open_files_when_due();
                 keeper.survivors.save_puts_when_due();
@@ -74,7 +74,7 @@ impl Keeper {
     /// Deletes the files created in advance and wakes the background thread, for a test that waits until the mount is idle.
     #[cfg(feature = "failpoints")]
     pub(crate) fn drop_precreated_files_and_wake(&self) {
-        self.base.disk.delete_idle_precreated_files(true);
+        self.base.disk.delete_all_precreated_files();
         self.quotas.wake_background_eviction();
     }
 

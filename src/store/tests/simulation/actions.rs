@@ -245,7 +245,7 @@ impl World<'_> {
             }
             Op::Background => {
                 store.watch.sample_writes();
-                store.disk.delete_idle_precreated_files(true);
+                store.disk.delete_all_precreated_files();
                 store.evictor.scan_deadlines_and_delete_expired(Turn::endless());
                 store.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, Turn::endless());
                 store.evictor.reclaim_excess_empty_directories(Turn::endless());

@@ -18,7 +18,7 @@ use crate::os::OpenFor;
 use crate::os::{self, FileHandle};
 use crate::scope::Scope;
 use crate::store::base::disk::record_attribute::record_of;
-use crate::store::base::index::loans::MaybeOpenDeletedRecord;
+use crate::store::base::index::loans::{DeletedBy, MaybeOpenDeletedRecord};
 use crate::store::base::index::{NOWHERE, NodeId};
 use crate::store::counters::Reason;
 
@@ -181,10 +181,10 @@ impl Survivors {
         }
         for loan in loans {
             let node = nodes.get(&loan.handle.to_bytes()).copied().unwrap_or(NOWHERE);
-            self.base
-                .index
-                .lock()
-                .queue_deleted_record_for_open_check(MaybeOpenDeletedRecord { node, ..loan }, false);
+            self.base.index.lock().queue_deleted_record_for_open_check(
+                MaybeOpenDeletedRecord { node, ..loan },
+                DeletedBy::Other,
+            );
         }
     }
 

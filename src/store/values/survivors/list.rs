@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::Survivors;
 use super::adopted::FuseInodesHoldingFileOpen;
 use super::descriptors::OpenFile;
+use super::puts::MountStage;
 use crate::config::Durability;
 use crate::error::Result;
 use crate::format::layout;
@@ -100,7 +101,7 @@ impl Survivors {
     /// Remembers the mount's open files and unfinished puts, before the mount ends and drops its tables of them.
     pub(crate) fn snapshot_open_files_at_mount_end(&self) {
         *self.listing.at_end.lock() = Some(self.files_open_in_mount());
-        self.fetch_puts(true);
+        self.fetch_puts(MountStage::Ending);
     }
 
     fn files_open_in_mount(&self) -> Arc<[FileOpenInMount]> {

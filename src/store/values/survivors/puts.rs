@@ -30,6 +30,12 @@ impl PutSaver {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MountStage {
+    Serving,
+    Ending,
+}
+
 impl Survivors {
     /// The text that the last daemon saved. An unreadable one counts as empty.
     pub(crate) fn read_saved_puts(&self) -> String {
@@ -38,7 +44,8 @@ impl Survivors {
     }
 
     /// Takes the mount's text if it has changed. Returns whether a text waits to be written.
-    pub(super) fn fetch_puts(&self, is_last: bool) -> bool {
+    pub(super) fn fetch_puts(&self, stage: MountStage) -> bool {
+        let is_last = stage == MountStage::Ending;
         let mut unsaved = self.puts.unsaved.lock();
         if let Some(text) = self.open_files_of_fuse_mount().and_then(|mount| mount.changed_puts(is_last)) {
             *unsaved = Some(text);
@@ -48,7 +55,7 @@ impl Survivors {
 
     pub(in crate::store) fn save_puts_when_due(self: &Arc<Self>) {
         self.puts.chore.start_if_due(SAVE_INTERVAL, || {
-            let survivors = self.fetch_puts(false).then(|| Arc::clone(self))?;
+            let survivors = self.fetch_puts(MountStage::Serving).then(|| Arc::clone(self))?;
             Some(move || survivors.save_puts())
         });
     }
@@ -56,8 +63,8 @@ impl Survivors {
     /// Saves the puts that are under way too, since a removal has taken their files.
     pub(crate) fn save_all_puts(&self) {
         // The mount gives a put once it has seen it twice.
-        self.fetch_puts(false);
-        self.fetch_puts(false);
+        self.fetch_puts(MountStage::Serving);
+        self.fetch_puts(MountStage::Serving);
         self.save_puts();
     }
 
