@@ -1,4 +1,5 @@
-//! [`Store`] holds the components. It builds them, and takes the steps of a start and of a stop in their order.
+//! [`Store`] is the interface for the mount and the commands. It builds the components, and takes the steps of a start
+//! and of a stop in their order.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,29 +40,53 @@ use crate::store::values::watch::WriteWatch;
 use crate::store::values::writer::ValueWriter;
 
 /// An open store. Dropping it stops its threads, and the lock is released once they and every staged value have ended.
+///
+/// The mount names a key or a directory by its `NodeId`. [`Base::child`] finds a node, and [`Base::node`] says what it is.
+/// The fields have the operations.
 pub(crate) struct Store {
+    // These serve a start, a stop and the commands.
     pub(crate) keeper: Arc<Keeper>,
     pub(crate) reporter: Arc<StatusReporter>,
     pub(crate) recovery: Arc<Recovery>,
     pub(crate) stand_in: Arc<StandInTransfer>,
     pub(crate) disk_check: Arc<DiskCheck>,
-    pub(crate) namespace: Arc<NamespaceEditor>,
     pub(crate) tenants: Arc<TenantEditor>,
-    pub(crate) writer: Arc<ValueWriter>,
     pub(crate) watch: Arc<WriteWatch>,
     pub(crate) survivors: Arc<Survivors>,
-    pub(crate) editor: Arc<ValueEditor>,
-    pub(crate) attributes: Arc<AttributeWriter>,
-    pub(crate) mover: Arc<RecordMover>,
-    pub(crate) reader: Arc<ValueReader>,
-    pub(crate) hits: Arc<HitCounter>,
-    pub(crate) tree: Arc<KeyTree>,
     pub(crate) remover: Arc<Remover>,
-    pub(crate) allocator: Arc<SpaceAllocator>,
     pub(crate) evictor: Arc<Evictor>,
-    pub(crate) lifetimes: Arc<KeyLifetimes>,
-    pub(super) meter: Arc<SpaceMeter>,
     pub(crate) quotas: Arc<Quotas>,
+
+    // These serve the kernel's requests.
+    /// Look-ups and listings: [`KeyTree::attr`] and [`KeyTree::list`]. A node that the kernel gets stays in the index from
+    /// [`KeyTree::add_reference`] until [`KeyTree::release_references`].
+    pub(crate) tree: Arc<KeyTree>,
+    /// A get: [`ValueReader::open_value`], or [`ValueReader::open_value_to_pass_to_client`] for the library.
+    pub(crate) reader: Arc<ValueReader>,
+    /// A put: [`ValueWriter::stage`] gives an empty file, and [`ValueWriter::publish`] makes it the key's value. In between,
+    /// [`ValueWriter::prepare_publication`] lets a close report a lack of space. Dropping the `Staged` discards the value.
+    pub(crate) writer: Arc<ValueWriter>,
+    /// An edit in place: [`ValueEditor::begin_edit`], [`ValueEditor::enforce_limits_at_edit_close`] at each close, and
+    /// [`ValueEditor::end_edit`] after the last.
+    pub(crate) editor: Arc<ValueEditor>,
+    /// Room for a write that the daemon makes: [`SpaceAllocator::check_space_for_staged_write`] or
+    /// [`SpaceAllocator::check_space_for_edit`], and then [`SpaceAllocator::write_with_evict_and_retry`].
+    pub(crate) allocator: Arc<SpaceAllocator>,
+    /// Changes of a published value or a directory: [`AttributeWriter::set_attr`],
+    /// [`AttributeWriter::lock_record_and_set_xattr`], [`AttributeWriter::set_pinned`] and [`AttributeWriter::sync_value`].
+    pub(crate) attributes: Arc<AttributeWriter>,
+    /// Changes of names: [`NamespaceEditor::make_dir_for_client_thread`], [`NamespaceEditor::rename`],
+    /// [`NamespaceEditor::unlink`] and [`NamespaceEditor::remove_dir`].
+    pub(crate) namespace: Arc<NamespaceEditor>,
+    /// The slow part of a mkdir or a rename, to be done while the kernel holds no lock: [`RecordMover::work_needed_before_rename`].
+    pub(crate) mover: Arc<RecordMover>,
+    /// Expiry and retentions. The mount must hide a key that [`KeyLifetimes::has_expired`], and cache none beyond
+    /// [`KeyLifetimes::time_until_expiry`].
+    pub(crate) lifetimes: Arc<KeyLifetimes>,
+    /// The hits and misses that only the mount sees, such as a failed look-up or a second open of an inode.
+    pub(crate) hits: Arc<HitCounter>,
+
+    pub(super) meter: Arc<SpaceMeter>,
     pub(super) records: Arc<Records>,
     pub(crate) base: Arc<Base>,
 }

@@ -102,16 +102,16 @@ impl AttributeEditor {
         };
         // A truncation is slow if it must read the value, to verify it first or to compute the new checksum. It is also
         // slow for a staged value, which may be in the middle of its publication.
+        let node = self.store.node(id);
         let reads = || {
             self.store.reader.keeps_checksums()
                 || self.store.reader.needs_verification_before_use(id)
-                || self.store.node(id).never_evicts
-                || self.store.node(id).is_slow_to_delete
+                || node.never_evicts
+                || node.is_slow_to_delete
         };
         let cuts = size.is_some()
             && (reads() || (fh.is_none() && self.view.staged_write_seen_by_caller(who, id).is_some()));
-        let is_slow =
-            cuts || self.store.node(id).is_attached || self.store.reader.is_change_likely_to_block(id);
+        let is_slow = cuts || node.is_attached || self.store.reader.is_change_likely_to_block(id);
         // Wait for pending last closes in the directory, since the last close of an overwrite would change its times again.
         let after = if set.mtime == SetTime::Keep {
             Vec::new()

@@ -235,8 +235,7 @@ impl FileCloser {
 
     /// Whether a close must make the file's content survive a power loss.
     fn syncs_at_close(&self, id: NodeId) -> bool {
-        let node = self.store.node(id);
-        self.publisher.has_fsync_durability() || node.keeps_closed_values() || node.is_pinned
+        self.publisher.has_fsync_durability() || self.store.node(id).must_last()
     }
 
     /// Whether a failing drive could bring back content that this handle has written over.

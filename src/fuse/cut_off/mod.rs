@@ -34,6 +34,7 @@ use crate::os;
 use crate::os::device::Number;
 use crate::store::NodeId;
 use crate::store::Store;
+use crate::store::base::open_writes::DescriptorDisablingMethod;
 use crate::store::base::open_writes::StagedState;
 use crate::store::values::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
 use crate::sync::Mutex;
@@ -45,12 +46,6 @@ pub(super) const CAPABILITY_XATTR: &str = "security.capability";
 const MAX_CONCURRENT_REVOCATIONS: usize = 16;
 /// The pause after a failed attempt to revoke an inode's descriptors.
 const REVOCATION_RETRY_PAUSE: Duration = Duration::from_secs(1);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DescriptorDisablingMethod {
-    RefuseWrites,
-    Revoke,
-}
 
 /// The inode for which a temporary name in `.fencefs` stands, and what the system call on that name does to it.
 #[derive(Debug, Clone, Copy)]
@@ -108,12 +103,7 @@ pub(super) fn register_revoker_with_store(
             }
         });
     }
-    revoker.store.watch.set_disable_descriptors_callback(Arc::new(move |id, state, is_room_needed| {
-        let means = if is_room_needed {
-            DescriptorDisablingMethod::Revoke
-        } else {
-            DescriptorDisablingMethod::RefuseWrites
-        };
+    revoker.store.watch.set_disable_descriptors_callback(Arc::new(move |id, state, means| {
         mount
             .upgrade_to_revoker_and_path()
             .is_some_and(|(revoker, route)| revoker.begin_revoking(id, state, means, route))

@@ -9,6 +9,7 @@ use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::writes::EntryName;
 use crate::key::Tenant;
 use crate::store::ROOT;
+use crate::store::names::tenants::declared::Touched;
 
 /// How long a reload waits for its invalidations, which need the root directory's lock in the kernel.
 const RELOAD_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,9 +27,9 @@ impl TenantsFileApplier {
     /// Returns once clients see the tenants as the file declares them.
     pub(crate) fn apply_and_invalidate(&self, file: &TenantsFile) -> Result<()> {
         let cache = &self.cache;
-        let touched = |tenant: &Tenant, is_new: bool| {
+        let touched = |tenant: &Tenant, what: Touched| {
             // The entry of a tenant that existed must stay, or its bind mounts would show as deleted.
-            if is_new && cache.inodes.mount_root_node() == ROOT {
+            if what == Touched::Name && cache.inodes.mount_root_node() == ROOT {
                 cache.invalidate_listing(ROOT);
                 cache.run_after_entry_invalidated(
                     Some(EntryName::new(ROOT, tenant.as_str().as_bytes())),

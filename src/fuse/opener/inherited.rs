@@ -117,8 +117,11 @@ impl FileOpener {
     }
 
     fn open_stored_file(&self, at: &EntryName) -> Option<(NodeId, File, Attr)> {
-        let is_record = |id: &NodeId| !self.store.node(*id).is_directory && !self.store.node(*id).is_attached;
-        let id = self.store.child(at.dir, &at.name).filter(is_record)?;
+        let id = self.store.child(at.dir, &at.name)?;
+        let node = self.store.node(id);
+        if node.is_directory || node.is_attached {
+            return None;
+        }
         let record = self.store.attributes.open_record_for_attributes(id).ok()??;
         let attr = os::stat(&record).ok()?;
         Some((id, record, attr))

@@ -437,9 +437,10 @@ impl FileOpener {
     fn unpublished_file_for_reopen(&self, who: Caller, id: NodeId) -> Option<Arc<std::fs::File>> {
         let open = (who.arrival == RetryRouteToInode::ByDescriptor)
             .then(|| self.shared.opens.open_inode_of(id))??;
+        let node = self.store.node(id);
         let is_usable = open.span.is_none()
             && open.check_not_deleted_by_removal().is_ok()
-            && (!self.store.node(id).is_named || self.store.node(id).is_unpublished);
+            && (!node.is_named || node.is_unpublished);
         is_usable.then(|| Arc::clone(open.file.file_after_write_blocking()))
     }
 

@@ -226,7 +226,7 @@ impl ValuePublisher {
 
     /// Makes the value `id` a miss, unless it is pinned or its tenant never evicts.
     pub(super) fn drop_value_unless_kept(&self, at: &EntryName, id: NodeId) {
-        if self.store.node(id).is_pinned || self.store.node(id).keeps_closed_values() {
+        if self.store.node(id).must_last() {
             return;
         }
         if let Err(e) = self.store.namespace.unlink(at.dir, &at.name) {

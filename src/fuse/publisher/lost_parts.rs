@@ -145,7 +145,7 @@ impl ValuePublisher {
         let Some(id) = files.find(|id| self.store.node(*id).is_regular_file) else { return Ok(()) };
         let why = "a temporary file was not renamed, since an earlier part of it may have been dropped";
         log::info!("{why}");
-        if put.is_none() || self.store.node(id).keeps_closed_values() || self.store.node(id).is_pinned {
+        if put.is_none() || self.store.node(id).must_last() {
             return Err(Error::new(Kind::NotFound, why));
         }
         stall!("rename.refused");

@@ -45,8 +45,13 @@ pub(crate) struct NodeFacts {
 
 impl NodeFacts {
     /// Whether the node's tenant is atomic and never evicts, so that a close must make its value durable.
-    pub(crate) fn keeps_closed_values(self) -> bool {
+    pub(in crate::store) fn keeps_closed_values(self) -> bool {
         self.never_evicts && !self.is_plain
+    }
+
+    /// Whether the value must survive a power loss once it is closed.
+    pub(crate) fn must_last(self) -> bool {
+        self.is_pinned || self.keeps_closed_values()
     }
 }
 

@@ -91,7 +91,7 @@ fn walks_over_all_keys_release_the_lock() {
     assert_eq!(bench.tree.list(*top, KEYS as u64 / 2, 128).unwrap().len(), 128);
     large.assert_short("a listing");
     let attr = bench.index.lock().dir(*top).unwrap().attr;
-    let last = add(&mut bench.index.lock(), *top, "last", Some(Directory::new(attr, false)));
+    let last = add(&mut bench.index.lock(), *top, "last", Some(Directory::implied(attr)));
     assert_eq!(bench.index.subdirectories(*top), [last]);
     large.assert_short("the search for subdirectories");
     bench.records.note_bits_denied_by_loaded_directories().unwrap();

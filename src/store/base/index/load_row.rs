@@ -17,13 +17,7 @@ pub(in crate::store) fn add_directory_without_record(
     let now = Timespec::now();
     let above = index.dir(parent)?.attr;
     let attr = DirAttr { mode: above.mode, atime: now, mtime: now, ctime: now, ..above };
-    link_recovered_node(
-        index,
-        parent,
-        name,
-        &CompactScannedRecord::default(),
-        Some(Directory::new(attr, false)),
-    )
+    link_recovered_node(index, parent, name, &CompactScannedRecord::default(), Some(Directory::implied(attr)))
 }
 
 /// A scanned record in compact form. It must be small, because a start keeps one for every key in memory while it also

@@ -166,7 +166,7 @@ impl Index {
         let mut nodes = NodeTable::default();
         // Slot 0 stays unused, so that no node has number 0.
         nodes.push(node(NodeState::Free, None));
-        nodes.push(node(NodeState::Linked, Some(Directory::new(root, true))));
+        nodes.push(node(NodeState::Linked, Some(Directory::recorded(root))));
         Index {
             nodes,
             free: ChunkedVec::default(),
@@ -399,7 +399,7 @@ impl Index {
         let tenant = node.tenant;
         let kind = node.kind;
         let pinned = self.is_pinned_for_ever(id);
-        let dir = node.dir.as_ref().map(|d| Directory::new(d.attr, d.recorded));
+        let dir = node.dir.as_ref().map(|d| Directory { recorded: d.recorded, ..Directory::implied(d.attr) });
         let life = self.deadlines.expiry_data_of(id);
         let until = self.retained_until(id);
         let copy = self.add_pending(parent, name, tenant, kind, dir);

@@ -144,8 +144,12 @@ pub(in crate::store) enum KernelForgetStage {
 pub const FIRST_COOKIE: u64 = 3;
 
 impl Directory {
-    /// An empty directory.
-    pub fn new(attr: DirAttr, recorded: bool) -> Self {
+    pub fn recorded(attr: DirAttr) -> Self {
+        Directory { recorded: true, ..Directory::implied(attr) }
+    }
+
+    /// An empty directory without a record.
+    pub fn implied(attr: DirAttr) -> Self {
         Directory {
             children: Children::default(),
             next_cookie: FIRST_COOKIE,
@@ -153,7 +157,7 @@ impl Directory {
             subdirs: 0,
             arrivals: 0,
             attr,
-            recorded,
+            recorded: false,
             dirty: false,
             taken: false,
             returns: false,

@@ -20,7 +20,7 @@ impl Index {
         number: TenantNumber,
         attr: DirAttr,
     ) -> Result<NodeId> {
-        let dir = Directory::new(attr, false);
+        let dir = Directory::implied(attr);
         let id = self.add_pending(ROOT, b"", number, RecordKind::Directory, Some(dir));
         self.get_mut(id)?.state = NodeState::Linked;
         Ok(id)

@@ -122,7 +122,7 @@ impl Index {
         tenant_epoch: &TenantEpoch,
         was: EmptyDirectorySnapshot,
     ) {
-        let dir = Directory::new(was.attr, true);
+        let dir = Directory::recorded(was.attr);
         let again =
             self.add_pending(was.parent, &was.name, tenant_epoch.number, RecordKind::Directory, Some(dir));
         if let Err(e) = self.link(again, was.blocks, Timespec::now()) {

@@ -139,13 +139,18 @@ impl WaitingPutQueue {
     }
 
     /// Takes a put out of the queue, which frees its room for the others.
-    pub(in crate::store) fn leave(&mut self, place: PutQueuePosition, is_admitted: bool) {
+    pub(in crate::store) fn leave(&mut self, place: PutQueuePosition) {
         let Some(at) = self.position(place) else { return };
-        if is_admitted {
-            self.note_progress_for_this_and_later_puts(at);
-        }
         let tenant = self.puts.remove(at).tenant;
         self.wake(Some(tenant));
+    }
+
+    /// Takes out a put that has got its room, which is progress for those behind it.
+    pub(in crate::store) fn leave_admitted(&mut self, place: PutQueuePosition) {
+        if let Some(at) = self.position(place) {
+            self.note_progress_for_this_and_later_puts(at);
+        }
+        self.leave(place);
     }
 
     /// Records that a put lacks room until the usage under `account` has fallen from `used` to `target`.

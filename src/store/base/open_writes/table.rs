@@ -19,11 +19,17 @@ use crate::sync::Mutex;
 /// How long the thread that samples file sizes sleeps while nothing is written: the next writer wakes it.
 const SAMPLER_IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
-/// A callback by which the mount disables the open descriptors of a discarded value. It gets the value's node and state,
-/// and whether the value's room is needed. It returns whether the file may be truncated now, which is so if no working
-/// descriptor can read it. It must not wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DescriptorDisablingMethod {
+    RefuseWrites,
+    /// Reads fail too, so that the file can be truncated for its room.
+    Revoke,
+}
+
+/// A callback by which the mount disables the open descriptors of a discarded value. It returns whether the file may
+/// be truncated now, which is so if no working descriptor can read it. It must not wait.
 pub(crate) type DisableDescriptorsCallback =
-    Arc<dyn Fn(NodeId, &Arc<StagedState>, bool) -> bool + Send + Sync>;
+    Arc<dyn Fn(NodeId, &Arc<StagedState>, DescriptorDisablingMethod) -> bool + Send + Sync>;
 
 /// The table's entry for a staged value.
 struct StagedEntry {
@@ -124,10 +130,10 @@ impl OpenWriteTable {
         &self,
         id: NodeId,
         state: &Arc<StagedState>,
-        is_room_needed: bool,
+        means: DescriptorDisablingMethod,
     ) -> bool {
         let cut_off = self.cut_off.lock().clone();
-        cut_off.is_none_or(|cut_off| cut_off(id, state, is_room_needed))
+        cut_off.is_none_or(|cut_off| cut_off(id, state, means))
     }
 
     pub(in crate::store) fn add_staged(

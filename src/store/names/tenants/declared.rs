@@ -183,6 +183,14 @@ fn check_reserves_fit_store_quota(
     Ok(())
 }
 
+/// What has changed about a tenant's directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Touched {
+    /// The directory was created, or removed again.
+    Name,
+    Attributes,
+}
+
 impl TenantEditor {
     /// Refuses a tenants file that would create a tenant whose reserve (guaranteed space) does not fit the store's quota.
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
@@ -204,11 +212,11 @@ impl TenantEditor {
     }
 
     /// Creates and changes tenants as the file declares. `touched` is called for each tenant whose directory is created,
-    /// changed or removed again, with `true` if the tenant did not exist before.
+    /// changed or removed again.
     pub(crate) fn apply_tenants_file(
         &self,
         file: &TenantsFile,
-        touched: &dyn Fn(&Tenant, bool),
+        touched: &dyn Fn(&Tenant, Touched),
     ) -> Result<()> {
         let mut misfits = self.misfits.lock();
         let mut changes = self.plan_changes_for_tenants_file(file)?;
@@ -339,7 +347,7 @@ impl TenantEditor {
     fn create_or_update_tenant_dir(
         &self,
         change: &mut TenantSettingsChange<'_>,
-        touched: &dyn Fn(&Tenant, bool),
+        touched: &dyn Fn(&Tenant, Touched),
     ) -> Result<()> {
         let tenant = &change.declared.tenant;
         let wanted = change.wanted_settings();
@@ -347,7 +355,7 @@ impl TenantEditor {
             match self.make_tenant(tenant.as_str().as_bytes(), wanted.mode, wanted.uid, wanted.gid) {
                 // A client has created the tenant meanwhile, so a failure must not remove it.
                 Err(e) if e.kind() == Kind::Exists => change.stored = Some(self.tenant_settings(tenant)?),
-                made => made.map(|_| touched(tenant, true))?,
+                made => made.map(|_| touched(tenant, Touched::Name))?,
             }
         }
         step!("tenants.declare");
@@ -359,7 +367,7 @@ impl TenantEditor {
         &self,
         tenant: &Tenant,
         new: TenantSettings,
-        touched: &dyn Fn(&Tenant, bool),
+        touched: &dyn Fn(&Tenant, Touched),
     ) -> Result<()> {
         let node = self.tree.tenant_node(tenant)?;
         let old = self.tenant_settings(tenant)?;
@@ -370,7 +378,7 @@ impl TenantEditor {
             let set = self
                 .attributes
                 .set_attr(node, &SetAttr { mode, uid, gid, atime: SetTime::Keep, mtime: SetTime::Keep });
-            touched(tenant, false);
+            touched(tenant, Touched::Attributes);
             set?;
         }
         if new.keeps_directories != old.keeps_directories {
@@ -424,11 +432,11 @@ impl TenantEditor {
         self.change_tenant_limits(tenant, |limits| *limits = new)
     }
 
-    fn undo_change(&self, change: &TenantSettingsChange<'_>, touched: &dyn Fn(&Tenant, bool)) {
+    fn undo_change(&self, change: &TenantSettingsChange<'_>, touched: &dyn Fn(&Tenant, Touched)) {
         let tenant = change.tenant();
         let undone = match change.stored {
             None if self.tree.tenant_node(tenant).is_err() => Ok(()),
-            None => self.remove_tenant(tenant.as_str().as_bytes()).map(|()| touched(tenant, true)),
+            None => self.remove_tenant(tenant.as_str().as_bytes()).map(|()| touched(tenant, Touched::Name)),
             Some(old) => self
                 .apply_settings_except_limits(tenant, old, touched)
                 .and(self.set_limits(tenant, old.limits)),

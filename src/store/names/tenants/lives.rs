@@ -108,7 +108,7 @@ impl TenantEditor {
         }
         let name = tenant.as_str().as_bytes();
         let node =
-            index.add_pending(ROOT, name, number, RecordKind::Directory, Some(Directory::new(attr, true)));
+            index.add_pending(ROOT, name, number, RecordKind::Directory, Some(Directory::recorded(attr)));
         let pathless_dir = index.add_pathless_dir(number, attr)?;
         index.add_tenant(crate::store::base::index::tenant_entry::TenantEntry {
             tenant_epoch,

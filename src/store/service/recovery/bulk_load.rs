@@ -270,7 +270,7 @@ fn ensure_ancestor_directories(
             }
             (None, true, Some(ScannedDirectory { row, attr })) => {
                 raise_mtime(index, at, attr.mtime)?;
-                at = link_recovered_node(index, at, part, row, Some(Directory::new(*attr, true)))?;
+                at = link_recovered_node(index, at, part, row, Some(Directory::recorded(*attr)))?;
             }
         }
     }

@@ -359,7 +359,8 @@ fn saved_node<'a>(entry: &CheckpointEntry<'a>, unverified: bool, handles: bool) 
     let &CheckpointEntry { name, kind, pinned, blocks, cookie, .. } = entry;
     let dir = entry.directory.map(|d| {
         let [atime, mtime, ctime] = d.times.map(|(sec, nsec): Moment| Timespec { sec, nsec });
-        Directory::new(DirAttr { mode: d.mode, uid: d.uid, gid: d.gid, atime, mtime, ctime }, d.recorded)
+        let attr = DirAttr { mode: d.mode, uid: d.uid, gid: d.gid, atime, mtime, ctime };
+        if d.recorded { Directory::recorded(attr) } else { Directory::implied(attr) }
     });
     let handle = FileHandle::from_bytes(if handles { entry.handle } else { &[] });
     SavedNode {

@@ -57,7 +57,7 @@ impl<'a> PutQueueEntry<'a> {
 
     pub(super) fn leave_queue_as_admitted(&mut self, index: &mut Index) {
         if let Some(place) = self.place.take() {
-            index.waiting.leave(place, true);
+            index.waiting.leave_admitted(place);
         }
     }
 
@@ -72,7 +72,7 @@ impl<'a> PutQueueEntry<'a> {
         ) {
             return false;
         }
-        index.waiting.leave(place, false);
+        index.waiting.leave(place);
         self.place = None;
         self.has_stepped_back = true;
         true
@@ -102,7 +102,7 @@ impl<'a> PutQueueEntry<'a> {
 impl Drop for PutQueueEntry<'_> {
     fn drop(&mut self) {
         if let Some(place) = self.place {
-            self.index.lock().waiting.leave(place, false);
+            self.index.lock().waiting.leave(place);
         }
     }
 }

@@ -429,7 +429,7 @@ mod tests {
                 return;
             }
             if lacking == 0 {
-                self.queue.leave(put.place.unwrap_or(PutQueuePosition::LAST), true);
+                self.queue.leave_admitted(put.place.unwrap_or(PutQueuePosition::LAST));
                 self.used += put.bytes;
                 self.evictable += put.bytes;
                 self.puts[number].is_admitted = true;

@@ -15,6 +15,7 @@ use super::survivors::{BORROWER, Survivor};
 use super::world::{World, Writer};
 use crate::error::{Kind, Result};
 use crate::store::base::index::open_nodes::OpenGuard;
+use crate::store::base::open_writes::DescriptorDisablingMethod;
 use crate::store::values::reader::get::ReadFrom;
 use crate::store::values::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
 use crate::store::{Event, NodeId, Staged, Store};
@@ -116,9 +117,9 @@ impl OpenFiles {
         *self.mount.lock() = Mount { daemons: daemons + 1, revoked, ..Mount::default() };
         store.survivors.set_mount_descriptors(self.mount.clone());
         let mount = Arc::clone(&self.mount);
-        store.watch.set_disable_descriptors_callback(Arc::new(move |id, _, is_room_needed| {
+        store.watch.set_disable_descriptors_callback(Arc::new(move |id, _, means| {
             let readable = &mut mount.lock().readable;
-            !readable.contains(&id) || is_room_needed && readable.remove(&id)
+            !readable.contains(&id) || means == DescriptorDisablingMethod::Revoke && readable.remove(&id)
         }));
         let mount = Arc::clone(&self.mount);
         let events = store.events.subscribe();

@@ -49,7 +49,7 @@ use crate::config::limits;
 use crate::error::{Result, Shortage};
 use crate::os;
 use crate::store::base::index::open_nodes::BytesByTenant;
-use crate::store::base::open_writes::DisableDescriptorsCallback;
+use crate::store::base::open_writes::{DescriptorDisablingMethod, DisableDescriptorsCallback};
 use crate::store::base::threads::worker::start_thread;
 use crate::store::space::meter::holdings::{OpenFileSpaceShortage, OpenFileSpaceSnapshot};
 use crate::store::space::meter::samples::{FileGrowthFacts, WrittenFileSizeSample, sum_bytes_by_tenant};
@@ -271,11 +271,17 @@ impl WriteWatch {
         } = *sample;
         let watch = Arc::downgrade(self);
         let lost = Arc::clone(state);
+        let means = if is_room_needed {
+            DescriptorDisablingMethod::Revoke
+        } else {
+            DescriptorDisablingMethod::RefuseWrites
+        };
         let may_truncate = move || {
             watch.upgrade().is_some_and(|watch| {
                 (!is_edited || watch.allocator.evict_overgrown_open_value(node))
                     // `&` does not short-circuit: each call begins to stop its own descriptors, so both must run.
-                    && watch.survivors.disable_descriptors_of_discarded(node, is_room_needed) & watch.base.writes.disable_descriptors(node, &lost, is_room_needed)
+                    && watch.survivors.disable_descriptors_of_discarded(node, is_room_needed)
+                        & watch.base.writes.disable_descriptors(node, &lost, means)
             })
         };
         // If the last attempt skipped the truncation, start a background thread only if the space is needed now.

@@ -15,6 +15,7 @@ use crate::store::base::disk::ready_files::PrecreatedStagingFile;
 use crate::store::base::disk::user_attributes::copy_attributes;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::{DirAttr, Directory, NodeId};
+use crate::store::base::open_writes::DescriptorDisablingMethod;
 use crate::store::base::open_writes::StagedState;
 use crate::store::base::policy::Opener;
 use crate::store::counters::RefusalCounter;
@@ -248,7 +249,13 @@ impl Staged {
         let is_lost = self.is_doomed()
             && self.lost().kind() == Kind::NoSpace
             && self.state.mark_failed_unless_claimed();
-        if !is_lost || !self.writer.base.writes.disable_descriptors(self.node, &self.state, false) {
+        if !is_lost
+            || !self.writer.base.writes.disable_descriptors(
+                self.node,
+                &self.state,
+                DescriptorDisablingMethod::RefuseWrites,
+            )
+        {
             return;
         }
         match self.writer.base.disk.truncate_to_release_blocks(&self.file) {
@@ -387,7 +394,7 @@ impl ValueWriter {
                 os::chmod(&file, owner.mode)?;
             }
             Ok(match kind {
-                RecordKind::Directory => Some(Directory::new(DirAttr::of(&os::stat(&file)?), true)),
+                RecordKind::Directory => Some(Directory::recorded(DirAttr::of(&os::stat(&file)?))),
                 RecordKind::File | RecordKind::Symlink => None,
             })
         })();
