@@ -42,7 +42,7 @@ use crate::store::values::writer::ValueWriter;
 /// An open store. Dropping it stops its threads, and the lock is released once they and every staged value have ended.
 ///
 /// The mount names a key or a directory by its `NodeId`. [`Base::child`] finds a node, and [`Base::node`] says what it is.
-/// The fields have the operations.
+/// The fields have the operations. The store derefs to its [`Base`], which also has `disk` and `settings`.
 pub(crate) struct Store {
     // These serve a start, a stop and the commands.
     pub(crate) keeper: Arc<Keeper>,
@@ -52,7 +52,7 @@ pub(crate) struct Store {
     pub(crate) disk_check: Arc<DiskCheck>,
     pub(crate) tenants: Arc<TenantEditor>,
     pub(crate) watch: Arc<WriteWatch>,
-    pub(crate) survivors: Arc<Survivors>,
+
     pub(crate) remover: Arc<Remover>,
     pub(crate) evictor: Arc<Evictor>,
     pub(crate) quotas: Arc<Quotas>,
@@ -85,6 +85,8 @@ pub(crate) struct Store {
     pub(crate) lifetimes: Arc<KeyLifetimes>,
     /// The hits and misses that only the mount sees, such as a failed look-up or a second open of an inode.
     pub(crate) hits: Arc<HitCounter>,
+    /// The files that stay open when a daemon ends, which the next one must count.
+    pub(crate) survivors: Arc<Survivors>,
 
     pub(super) meter: Arc<SpaceMeter>,
     pub(super) records: Arc<Records>,

@@ -178,6 +178,7 @@ impl FileIo {
     }
 
     fn write_and_answer(self: &Arc<Self>, request: WriteRequest, data: &[u8], on: RunOn, reply: ReplyWrite) {
+        // An eviction may wait, so only the pool makes one.
         let may_evict = on == RunOn::Pool;
         let mut unanswered = Some(reply);
         let answer_early = || {

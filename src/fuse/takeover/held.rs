@@ -36,7 +36,8 @@ impl RequestsHeldForNextDaemon {
     /// Holds the request of a thread. `fail` answers it with an error.
     pub(in crate::fuse) fn hold(&self, tid: u32, fail: impl FnOnce(Errno) + Send + 'static) {
         let mut state = self.0.lock();
-        let reply = HeldReply(Box::new(move |verdict| verdict.unwrap_or_else(fail)));
+        // This daemon never serves the request.
+        let reply = HeldReply(Box::new(move |verdict| fail(verdict.err().unwrap_or(Errno::ESTALE))));
         state.requests.push(HeldRequest { tid, reply });
         if !state.is_polled {
             let shared = Arc::clone(&self.0);

@@ -30,8 +30,8 @@ impl Drop for EvictionExclusionGuard<'_> {
 }
 
 impl Records {
-    /// Keeps eviction away from a node that is about to be replaced, until the guard is dropped. Does nothing in a store
-    /// whose keys cannot have two copies.
+    /// Keeps eviction away from a node that is about to be replaced, until the guard is dropped. Only a key with a value
+    /// in an attached directory can have two copies, so other stores need no guard.
     pub(in crate::store) fn protect_from_eviction(&self, node: Option<NodeId>) -> EvictionExclusionGuard<'_> {
         let node = node.filter(|_| self.attached_legacy_dir().is_some());
         if let Some(node) = node {

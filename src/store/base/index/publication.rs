@@ -36,6 +36,7 @@ pub(in crate::store) struct Published {
 }
 
 impl Index {
+    /// Links a staged value in place of its key's old one, and brings all totals and orders up to date.
     pub(in crate::store) fn publish(&mut self, value: Publication) -> Result<Published> {
         let id = value.node;
         let node = self.at(id.slot());
