@@ -57,18 +57,18 @@ fn the_readmes_recipe_serves_only_the_engines_user_and_gets_no_warning() {
     ));
 }
 
-/// The kernel's behaviour decides, so the test counts an ordinary user's requests.
 #[test]
-fn doctor_and_bench_say_exactly_when_a_cached_path_costs_a_user_a_request() {
+fn a_cached_path_costs_a_user_no_request_and_the_root_shuts_nobody_out() {
     doctor(
         r#"start --size 8MiB; chmod 755 $M; echo v > $M/k
            asked() { sed -n 's/.*_count{.*"getxattr".*} //p' $R/.fencefs/metrics | grep . || echo 0; }
-           agree() {
-               before=$(asked); setpriv --reuid 3000 --regid 3000 --clear-groups stat $(yes $M/k | head -n 100) > /dev/null
-               healthy; $F bench $R --time 1ms >> said
-               [ "$(grep -c 'costs a request for every user' said)" = $(( $(asked) - before >= 100 ? 2 : 0 )) ]
-           }
-           agree; chmod g= $R; agree; no_match 'costs a request for every user' said"#,
+           stats() { setpriv --reuid 3000 --regid $1 --clear-groups stat $(yes $M/k | head -n 100) > /dev/null; }
+           is_free() { before=$(asked); stats 3000; stats 0; [ $(( $(asked) - before )) -lt 10 ]; }
+           is_free; healthy
+           chmod g+w $R; chgrp 3000 $R; stats 3000; [ $(stat -c %a $R) = 775 ]
+           $F umount $R; start; [ $(stat -c %a:%g $R) = 775:3000 ]
+           # A store of 0.8.0 has this root.
+           chgrp 0 $R; chmod 755 $R; $F umount $R; start; is_free"#,
     );
 }
 

@@ -118,16 +118,13 @@ def time_hit(path: str, is_root: bool) -> float:
 
 def time_hits(args: argparse.Namespace) -> list[list[str]]:
     with Devices(["ext4"], args, device=ResidentDevice) as [device], ExitStack() as undo:
-        usual, closed = (engine_mounts.mount(FENCEFS, device.mnt, None, args, undo) for _ in range(2))
+        usual = engine_mounts.mount(FENCEFS, device.mnt, None, args, undo)
         [key] = stored(usual.directory, 1, PAGE_BYTES)
-        [closed_key] = stored(closed.directory, 1, PAGE_BYTES)
-        os.chmod(closed.mountpoint, 0o705)
         run("mount", "--bind", usual.directory, device.second)
         undo.callback(run, "umount", device.second)
         turns: dict[str, Turn] = {
             "root": functools.partial(time_hit, key, True),
             "a user": functools.partial(time_hit, key, False),
-            "a user, after `chmod g=`": functools.partial(time_hit, closed_key, False),
             "a user, through a bind mount": functools.partial(time_hit, os.path.join(device.second, os.path.basename(key)), False),
         }
         return lines_of("A cached hit", medians(turns, args.rounds))

@@ -180,7 +180,7 @@ pub(crate) struct Status {
     /// The features that fencefs could use but this kernel lacks.
     pub(crate) kernel_lacks: Vec<String>,
     /// Whether the kernel never caches the ACL of a mount's root. Each path through that directory then
-    /// [costs a request](../performance.md#ordinary-users), unless its user owns the directory.
+    /// costs a request, unless its user owns the directory or its mode has no group bits, as by default.
     pub(crate) kernel_asks_for_root_acl: bool,
     /// Whether the kernel reads and writes file data directly in the store, without the daemon (FUSE
     /// passthrough).

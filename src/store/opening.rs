@@ -19,7 +19,7 @@ use crate::store::base::root::store_root::StoreRoot;
 use crate::store::counters::Counters;
 use crate::store::mooncake::attach::attach;
 use crate::store::mooncake::attached::AttachedMooncakeDir;
-use crate::store::records::top_mode::shown_attr_of_root_or_tenant_dir;
+use crate::store::records::top_mode::{drop_group_bits_of_root, shown_attr_of_root_or_tenant_dir};
 use crate::store::service::recovery::checkpoint::{CleanStopMark, take_clean_stop_mark};
 use crate::store::sizing::SharedHitRatioEstimator;
 
@@ -59,6 +59,9 @@ pub(in crate::store) fn mark_open_and_build_shared_parts(
     let space = disk.data_dir().space()?;
     let quota =
         settings.quota.size_bytes.map_or(BytesOrDiskPercent::DEFAULT_QUOTA, BytesOrDiskPercent::Bytes);
+    if let Err(e) = drop_group_bits_of_root(disk.tenants_dir()) {
+        log::info!("each path through the root of the mount costs its user a request: {e}");
+    }
     let root_attr = shown_attr_of_root_or_tenant_dir(disk.tenants_dir())?;
     let new_policy = if settings.evicts { policy::new } else { policy::keeping_all };
     let order = policy::Order::new(new_policy(settings.policy, settings.evict));

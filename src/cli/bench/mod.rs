@@ -107,7 +107,7 @@ fn measure(
             debug_build::DEBUG_BUILD_ADVICE
         ));
     }
-    notes.extend(target.root_acl_cost_note(&status));
+
     if !has_direct_io {
         notes.insert(
             "The store's filesystem refuses O_DIRECT, so vLLM's calls were made without it.".to_owned(),

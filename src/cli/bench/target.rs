@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::os_error_mapper;
 use crate::cli::shared::control_client;
-use crate::cli::shared::{mountpoint, root_acl};
+use crate::cli::shared::mountpoint;
 use crate::control::status::Status;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
@@ -45,14 +45,6 @@ impl MeasuredMount {
         }
         let mountpoint = mount.mountpoint.clone();
         Ok(MeasuredMount { directory, mountpoint, store: mount.source.clone(), mount: mount.clone(), disk })
-    }
-
-    /// A warning that other users would be slower: unlike ours, their path look-ups cost a FUSE request for the root's ACL.
-    pub(super) fn root_acl_cost_note(&self, status: &Status) -> Option<String> {
-        let top = fs::metadata(&self.mountpoint).ok()?;
-        let is_spared = top.uid() == rustix::process::geteuid().as_raw();
-        let advice = root_acl::advice(status, &self.mount, top.mode()).filter(|_| is_spared)?;
-        Some(format!("An engine under another user gets lower figures: {advice}."))
     }
 
     /// Reads the mount's status. In a `--tenant` mount or a tenant's directory, this is the tenant's status.

@@ -14,7 +14,7 @@ use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::os_error_mapper;
 use crate::cli::shared::holders::join_first_names_and_count_rest;
 use crate::cli::shared::patience::{HelperProcessTask, MountCallHelperProcess};
-use crate::cli::shared::root_acl;
+
 use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
 use crate::printable::shell_word;
@@ -73,15 +73,8 @@ pub(super) fn check_user_access(live: &LiveMount, given: Option<&User>) -> Vec<F
     let exposed = check_world_readable_tenants(live, &all);
     let mut found = write_access_findings(live, user, given.is_some(), all);
     found.extend(exposed);
-    found.extend(check_root_acl_request_cost(live));
-    found
-}
 
-/// Reports if each path look-up costs a FUSE request for the root's ACL. Only a note, since containers do not pay that.
-fn check_root_acl_request_cost(live: &LiveMount) -> Option<Finding> {
-    let top = live.status.kernel_asks_for_root_acl.then(|| live.mount.mountpoint.clone())?;
-    let (_, rights) = probe_rights(vec![top], &calling_user()).ok()?.pop()?;
-    root_acl::advice(live.status, live.mount, rights.mode).map(ok)
+    found
 }
 
 /// Warns of the tenants among `dirs` that every user can enter, since engines make their files readable for all.

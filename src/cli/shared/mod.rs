@@ -14,7 +14,7 @@ pub(super) mod patience;
 pub(super) mod progress;
 pub(super) mod refusals;
 pub(super) mod removal;
-pub(super) mod root_acl;
+
 pub(super) mod shrink_warning;
 pub(super) mod table;
 pub(super) mod tenant_changes;

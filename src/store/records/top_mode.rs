@@ -11,6 +11,25 @@ use crate::store::base::index::DirAttr;
 /// cleared in the mount.
 const HIDDEN_OWNER_BITS_XATTR: &str = "user.fencefs.hidden-mode";
 
+/// No user has this group, since it is -1 in 16 bits. Yet it is among the 65,536 IDs that a container maps.
+const EMPTY_GROUP: u32 = 65535;
+
+/// Turns a root of mode 0755 and group 0 into one of mode 0705 and a group without members, which admits the same users.
+/// The kernel never caches the ACL of a mount's root, and asks for it in each path walk if the mode has group bits.
+pub(in crate::store) fn drop_group_bits_of_root(root: &Dir) -> Result<()> {
+    let attr = root.attr()?;
+    if attr.mode & 0o7777 == 0o755 && attr.gid == 0 && rustix::process::geteuid().is_root() {
+        os::chown(root, None, Some(EMPTY_GROUP))?;
+        os::chmod(root, 0o705)?;
+    }
+    Ok(())
+}
+
+/// The mode of a root that gets the real group `gid`. Its members must keep the rights that they had as others.
+pub(in crate::store) fn root_mode_for_group(root: &DirAttr, gid: u32) -> Option<u32> {
+    (root.gid == EMPTY_GROUP && gid != EMPTY_GROUP).then_some(root.mode | (root.mode & 0o005) << 3)
+}
+
 /// The attributes that the mount shows for its root or for a tenant's directory.
 pub(in crate::store) fn shown_attr_of_root_or_tenant_dir(top: &Dir) -> Result<DirAttr> {
     let hidden = match os::xattr_get(top, HIDDEN_OWNER_BITS_XATTR, 8)?.as_deref() {

@@ -17,7 +17,9 @@ use crate::store::record_file::{RecordLookup, key_not_found_error};
 use crate::store::records::denied_bits::denied_by;
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::tenant_limits::{WRITES_XATTR, writes_from_xattr};
-use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
+use crate::store::records::top_mode::{
+    root_mode_for_group, set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir,
+};
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES_XATTR;
 use crate::store::space::lifetimes::ttl::{own_ttl, write_per_key_ttl};
 use crate::store::space::quotas::pins::CountedPins;
@@ -142,7 +144,9 @@ impl AttributeWriter {
 
     fn set_dir_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let mut attr = if id == crate::store::base::index::ROOT {
-            set_root_or_tenant_dir_attr(self.base.disk.tenants_dir(), set)?
+            let before = self.base.index.lock().dir(id)?.attr;
+            let mode = set.mode.or_else(|| root_mode_for_group(&before, set.gid?));
+            set_root_or_tenant_dir_attr(self.base.disk.tenants_dir(), &SetAttr { mode, ..*set })?
         } else if self.base.index.lock().is_tenant_dir(id.slot()) {
             self.base.tenant_epoch_of(id)?.top.with(|top| set_root_or_tenant_dir_attr(top, set))?
         } else {
