@@ -159,7 +159,7 @@ fn explain_pin_failure(file: &Path, task: HelperProcessTask, said: io::Result<bo
 
 #[cfg(test)]
 mod tests {
-    use super::super::relay::set_xattr_if_on_fencefs;
+    use super::super::relay::FencefsDevices;
     use super::HelperProcessTask::{Pin, Unpin};
     use super::*;
 
@@ -167,8 +167,11 @@ mod tests {
     fn files_elsewhere_are_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let told = |file: &Path, task| {
-            let said =
-                set_xattr_if_on_fencefs(file, "user.fencefs.pin", if task == Pin { b"1" } else { b"0" });
+            let said = FencefsDevices::default().set_xattr_if_on_fencefs(
+                file,
+                "user.fencefs.pin",
+                if task == Pin { b"1" } else { b"0" },
+            );
             explain_pin_failure(file, task, said).unwrap_err().to_string()
         };
         assert!(told(file.path(), Pin).ends_with("it is not on a fencefs mount"));

@@ -1,13 +1,14 @@
 //! `fencefs relay`: the helper process that makes a command's calls on a mount, so that a hung daemon cannot block the command.
 
+use std::collections::HashMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
-use std::os::unix::fs::MetadataExt;
+
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use rustix::fs::{AtFlags, CWD, StatxFlags, XattrFlags, major, minor};
+use rustix::fs::{AtFlags, CWD, StatxFlags, XattrFlags};
 use serde_json::Value;
 
 use super::doctor::probe;
@@ -38,9 +39,11 @@ pub(super) struct RelayArgs {
 
 /// Does the task, and prints `reply JSON` or `failed ERRNO` for each path or each command to the control file.
 pub(super) fn run(args: &RelayArgs) -> Result<(), EarlyExit> {
+    let mut devices = FencefsDevices::default();
     for path in args.paths.iter().skip((args.task == HelperProcessTask::Retain).into()) {
         let file = |name: &str| fs::read_to_string(path.join(".fencefs").join(name)).map(Value::from);
-        let set = |name: &str, value: &[u8]| set_xattr_if_on_fencefs(path, name, value).map(Value::from);
+        let mut set =
+            |name: &str, value: &[u8]| devices.set_xattr_if_on_fencefs(path, name, value).map(Value::from);
         let done = match args.task {
             HelperProcessTask::Control => return relay_control_commands(path),
             HelperProcessTask::Progress => return print_store_open_or_close_progress(path),
@@ -58,7 +61,7 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), EarlyExit> {
             }
             HelperProcessTask::Disk => probe::probe_store_disk(path),
             HelperProcessTask::Rights => probe::probe_user_rights(path),
-            HelperProcessTask::ListPins => list_pins(path).map(Value::from),
+            HelperProcessTask::ListPins => list_pins(&mut devices, path).map(Value::from),
             HelperProcessTask::Pin => set(PIN_XATTR, b"1"),
             HelperProcessTask::Unpin => set(PIN_XATTR, b"0"),
             HelperProcessTask::Retain => set(RETAIN_XATTR, args.paths[0].as_os_str().as_encoded_bytes()),
@@ -140,25 +143,43 @@ fn store_of_mount_containing(place: &Path) -> Option<PathBuf> {
     None
 }
 
-/// Sets an xattr if the file is on a fencefs mount, and returns whether it is. Another filesystem would accept the xattr
-/// without acting on it.
-pub(super) fn set_xattr_if_on_fencefs(file: &Path, name: &str, value: &[u8]) -> io::Result<bool> {
-    if !is_on_fencefs(file)? {
-        return Ok(false);
-    }
-    rustix::fs::setxattr(file, name, value, XattrFlags::empty())?;
-    Ok(true)
-}
+/// Whether each device that was met is a fencefs mount. The mount table is slow to read, so it is read once for each.
+#[derive(Default)]
+pub(super) struct FencefsDevices(HashMap<(u32, u32), bool>);
 
-fn is_on_fencefs(file: &Path) -> io::Result<bool> {
-    let device = fs::metadata(file)?.dev();
-    let mounts = mountinfo::read().map_err(|e| io::Error::from_raw_os_error(e.errno()))?;
-    Ok(mounts.iter().any(|m| m.is_fencefs() && m.device == (major(device), minor(device))))
+impl FencefsDevices {
+    fn have(&mut self, file: &Path) -> io::Result<bool> {
+        // The device never changes, so the kernel need not ask the daemon for fresh attributes.
+        let stat = rustix::fs::statx(CWD, file, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+        let device = (stat.stx_dev_major, stat.stx_dev_minor);
+        if let Some(known) = self.0.get(&device) {
+            return Ok(*known);
+        }
+        let mounts = mountinfo::read().map_err(|e| io::Error::from_raw_os_error(e.errno()))?;
+        let is_fencefs = mounts.iter().any(|m| m.is_fencefs() && m.device == device);
+        self.0.insert(device, is_fencefs);
+        Ok(is_fencefs)
+    }
+
+    /// Sets an xattr if the file is on a fencefs mount, and returns whether it is. Another filesystem would accept the xattr
+    /// without acting on it.
+    pub(super) fn set_xattr_if_on_fencefs(
+        &mut self,
+        file: &Path,
+        name: &str,
+        value: &[u8],
+    ) -> io::Result<bool> {
+        if !self.have(file)? {
+            return Ok(false);
+        }
+        rustix::fs::setxattr(file, name, value, XattrFlags::empty())?;
+        Ok(true)
+    }
 }
 
 /// Prints the files under `top` with a lasting or timed pin as JSON lists, and `[]` as a heartbeat. False if not fencefs.
-fn list_pins(top: &Path) -> io::Result<bool> {
-    if !is_on_fencefs(top)? {
+fn list_pins(devices: &mut FencefsDevices, top: &Path) -> io::Result<bool> {
+    if !devices.have(top)? {
         return Ok(false);
     }
     let mut reported = Instant::now();
