@@ -1,7 +1,7 @@
 //! The mount that is measured, and the store below it.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+
 use std::path::{Path, PathBuf};
 
 use crate::cli::os_error_mapper;
@@ -16,7 +16,6 @@ pub(super) struct MeasuredMount {
     /// What the user named: the mountpoint, or a tenant's directory.
     pub(super) directory: PathBuf,
     pub(super) mountpoint: PathBuf,
-    mount: MountEntry,
     pub(super) store: PathBuf,
     /// The store's directory `data`. Its lock keeps other benchmarks out.
     pub(super) disk: Dir,
@@ -44,7 +43,7 @@ impl MeasuredMount {
             return Err(Error::new(Kind::Locked, sentence));
         }
         let mountpoint = mount.mountpoint.clone();
-        Ok(MeasuredMount { directory, mountpoint, store: mount.source.clone(), mount: mount.clone(), disk })
+        Ok(MeasuredMount { directory, mountpoint, store: mount.source.clone(), disk })
     }
 
     /// Reads the mount's status. In a `--tenant` mount or a tenant's directory, this is the tenant's status.
