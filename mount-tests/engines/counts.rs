@@ -149,3 +149,13 @@ fn a_put_with_deferred_temporary_files_takes_eight_requests() {
     let Some((m, mut peer)) = used_mount(Builder::new().arg("--watchdog=never")) else { return };
     expect(&m, &mut peer, "put(flat(key))", 2, 8, 33);
 }
+
+#[test]
+fn an_append_in_a_tenant_that_never_evicts_takes_one_request_and_one_stat() {
+    let Some((m, mut peer)) = used_mount(Builder::new().arg("--watchdog=never").arg("--size=64MiB")) else {
+        return;
+    };
+    m.shell("mkdir $R/kept; $F quota $R --tenant kept --evict never 8M").ok();
+    peer.run(&format!("log = open('{}/kept/log', 'ab', buffering=0); log.write(b'x')", m.mnt.display()));
+    expect(&m, &mut peer, "log.write(bytes(100))", 0, 1, 4);
+}

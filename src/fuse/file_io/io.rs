@@ -43,7 +43,7 @@ use crate::fuse::open_files::table::Handle;
 use crate::fuse::writes::rules;
 use crate::fuse::writes::state::WriteEvent;
 use crate::os::direct::{self, AlignedBuffer};
-use crate::os::{self};
+use crate::os::{self, Attr};
 use crate::store::space::allocator::growth::{Allocation, Written};
 
 const WHOLE_FILE_RANGE: Range<u64> = 0..u64::MAX;
@@ -136,6 +136,7 @@ impl FileIo {
 
     /// Serves a WRITE. An append goes to the file's true end, since another process's CREATE may have reset the length in
     /// the kernel. Once this has called `answer_early`, an error only marks the staged value as failed.
+    /// Unless it `may_evict`, a write that needs a grant of space does nothing, and fails with [`Kind::WouldWait`].
     pub(super) fn write(
         &self,
         request: WriteRequest,
@@ -148,8 +149,13 @@ impl FileIo {
         let file = handle.file_to_change()?;
         handle.check_not_cancelled_by_removal()?;
         self.shared.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, Instant::now());
-        let at = if request.has_open_flag(libc::O_APPEND) { os::stat(&**file)?.size_bytes } else { offset };
-        self.check_space_for_write(&handle, file, at, data.len() as u64)?;
+        let attr = os::stat(&**file)?;
+        let at = if request.has_open_flag(libc::O_APPEND) { attr.size_bytes } else { offset };
+        let range = at..at.saturating_add(data.len() as u64);
+        if !may_evict && !self.store.allocator.needs_no_grant(handle.written_node(), &attr, range.end) {
+            return Err(Error::new(Kind::WouldWait, "a grant of space"));
+        }
+        self.check_space_for_write(&handle, file, &attr, at, data.len() as u64)?;
         if may_evict && handle.node_edited_in_place().is_none() {
             self.store
                 .allocator
@@ -167,7 +173,6 @@ impl FileIo {
             writing.apply_event(WriteEvent::Wrote(self.shared.opens.processes.unverified_process(who)));
             writing.hash_write(at, data);
         }
-        let range = at..at.saturating_add(data.len() as u64);
         let behind = self.begin_write_behind(&handle, request, range).inspect(|_| answer_early());
         // Unlock the cached pages if the write was acknowledged early: overlapping reads wait for that write anyway.
         let tracked = tracked.filter(|_| behind.is_none());
@@ -203,7 +208,14 @@ impl FileIo {
 
     /// Refuses a write after which the value could never be published or kept. A refusal also fails a staged value for
     /// good, since it then lacks data whatever its writer does next.
-    fn check_space_for_write(&self, handle: &Handle, file: &File, at: u64, bytes: u64) -> Result<()> {
+    fn check_space_for_write(
+        &self,
+        handle: &Handle,
+        file: &File,
+        attr: &Attr,
+        at: u64,
+        bytes: u64,
+    ) -> Result<()> {
         match (handle.node_edited_in_place(), &handle.writing) {
             (Some(id), _) => {
                 let end = at.saturating_add(bytes);
@@ -212,20 +224,25 @@ impl FileIo {
                 };
                 self.store
                     .allocator
-                    .check_space_for_edit(id, file, at..end, handle.is_short_of_room)
+                    .check_space_for_edit(id, file, attr, at..end, handle.is_short_of_room)
                     .inspect_err(count)
             }
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;
                 handle.refuse_growth_for_map(at)?;
                 self.publisher.refuse_write_of_a_part(writing, at)?;
-                let room =
-                    match self.store.allocator.check_space_for_staged_write(writing.node, file, at, bytes) {
-                        Ok(Some(growth)) if writing.state(rules::is_close_maybe_unchecked) => {
-                            self.store.writer.require_room_to_publish(writing.node, growth)
-                        }
-                        checked => checked.map(drop),
-                    };
+                let room = match self.store.allocator.check_space_for_staged_write(
+                    writing.node,
+                    file,
+                    attr,
+                    at,
+                    bytes,
+                ) {
+                    Ok(Some(growth)) if writing.state(rules::is_close_maybe_unchecked) => {
+                        self.store.writer.require_room_to_publish(writing.node, growth)
+                    }
+                    checked => checked.map(drop),
+                };
                 room.inspect_err(|e| writing.integrity.mark_failed_with_cause(e))
             }
             (None, None) => Ok(()),
@@ -298,7 +315,7 @@ impl FileIo {
         source.require_no_lost_data()?;
         let Span { offset, bytes } = content.file_span_of_value_range(from.offset, length.min(1 << 30));
         let left = os::stat(&*content.file)?.size_bytes.saturating_sub(offset);
-        self.check_space_for_write(&target, file, to.offset, left.min(bytes))?;
+        self.check_space_for_write(&target, file, &os::stat(&**file)?, to.offset, left.min(bytes))?;
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let copy = || os::copy_between(&content.file, offset, file, to.offset, bytes as usize);
         let copied =

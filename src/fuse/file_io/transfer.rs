@@ -122,15 +122,9 @@ impl FileIo {
         self.shared.workers.run_job_of_kind(work, move || read(&io, &handle));
     }
 
-    pub(crate) fn serve_write(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
-        // Reserving space for a write may evict, and so may a write on a full disk or under a quota of the filesystem.
-        let needs_grant = || {
-            self.shared
-                .opens
-                .require_handle(request.fh)
-                .is_ok_and(|handle| self.store.node(handle.written_node()).never_evicts)
-        };
-        let needs_room = || self.store.allocator.might_filesystem_refuse_write(data.len() as u64);
+    pub(crate) fn serve_write(self: &Arc<Self>, request: WriteRequest, data: &[u8], mut reply: ReplyWrite) {
+        // A write may evict on a full disk, or under a quota of the filesystem.
+        let needs_room = self.store.allocator.might_filesystem_refuse_write(data.len() as u64);
         // If an in-place edit grows a value beyond the quota, that value is evicted, which may sync the disk.
         let may_sync = || {
             self.publisher.has_fsync_durability()
@@ -140,17 +134,19 @@ impl FileIo {
                     .require_handle(request.fh)
                     .is_ok_and(|it| it.node_edited_in_place().is_some())
         };
-        let may_evict = || needs_grant() || needs_room() || may_sync();
-        if !request.bypasses_page_cache(data.len())
-            && !may_evict()
-            && self.scheduler.unfinished_write_behind(request.fh).is_none()
-        {
-            return self.write_and_answer(request, data, RunOn::Loop, reply);
+        let may_evict = needs_room || may_sync();
+        let is_quick = !request.bypasses_page_cache(data.len())
+            && !may_evict
+            && self.scheduler.unfinished_write_behind(request.fh).is_none();
+        if is_quick {
+            let Some(unanswered) = self.write_and_answer(request, data, RunOn::Loop, reply) else { return };
+            reply = unanswered;
         }
         let bytes = WriteBuffer::memory_bytes_for_copy(request.offset, data.len());
         let charge = self.shared.workers.write_memory_budget().charge(bytes, WRITE_BUFFER_BUDGET_TIMEOUT);
-        if charge.is_none() && !may_evict() {
-            return self.write_and_answer(request, data, RunOn::Loop, reply);
+        if charge.is_none() && !may_evict {
+            let Some(unanswered) = self.write_and_answer(request, data, RunOn::Loop, reply) else { return };
+            reply = unanswered;
         }
         let io = Arc::clone(self);
         match WriteBuffer::copy_of(data, request.offset) {
@@ -177,7 +173,14 @@ impl FileIo {
         e
     }
 
-    fn write_and_answer(self: &Arc<Self>, request: WriteRequest, data: &[u8], on: RunOn, reply: ReplyWrite) {
+    /// Returns the reply unanswered if the write must run on the pool.
+    fn write_and_answer(
+        self: &Arc<Self>,
+        request: WriteRequest,
+        data: &[u8],
+        on: RunOn,
+        reply: ReplyWrite,
+    ) -> Option<ReplyWrite> {
         // An eviction may wait, so only the pool makes one.
         let may_evict = on == RunOn::Pool;
         let mut unanswered = Some(reply);
@@ -187,8 +190,9 @@ impl FileIo {
             }
         };
         let written = self.write(request, data, may_evict, answer_early);
-        let Some(reply) = unanswered else { return };
+        let reply = unanswered?;
         match written {
+            Err(e) if !may_evict && e.kind() == Kind::WouldWait => return Some(reply),
             // After a write that bypassed its cache, the kernel sends no FSYNC.
             Ok(n) if request.has_open_flag(libc::O_DSYNC) => {
                 let scope =
@@ -205,5 +209,6 @@ impl FileIo {
             }
             written => reply.answer(written),
         }
+        None
     }
 }

@@ -112,10 +112,17 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
     bench.editor.enforce_limits_at_edit_close(id, &file).unwrap();
     // A write that goes through the daemon is refused in advance.
     assert_eq!(
-        bench.allocator.check_edit_growth_or_evict_value(id, &file, 0..1500 << 10, false).unwrap_err().kind(),
+        bench
+            .allocator
+            .check_edit_growth_or_evict_value(id, &crate::os::stat(&*file).unwrap(), 0..1500 << 10, false)
+            .unwrap_err()
+            .kind(),
         Kind::TenantQuota
     );
-    bench.allocator.check_edit_growth_or_evict_value(id, &file, 0..200 << 10, false).unwrap();
+    bench
+        .allocator
+        .check_edit_growth_or_evict_value(id, &crate::os::stat(&*file).unwrap(), 0..200 << 10, false)
+        .unwrap();
     assert!(bench.node(id).is_pinned);
     // A passthrough write cannot be refused. The value is kept but unpinned, and the close fails.
     (&*file).write_all(&vec![8; 1500 << 10]).unwrap();

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use super::SpaceAllocator;
 use crate::error::{Error, Kind, Result, Shortage};
-use crate::os::{self, Attr};
+use crate::os::Attr;
 use crate::store::base::index::NodeId;
 use crate::store::counters::Reason;
 use crate::store::space::meter::samples::FileGrowthFacts;
@@ -128,12 +128,12 @@ impl SpaceAllocator {
         &self,
         id: NodeId,
         file: &File,
+        attr: &Attr,
         offset: u64,
         bytes: u64,
     ) -> Result<Option<StagedGrowth>> {
-        let is_granted = self.grant_space_up_to_offset(id, file, offset.saturating_add(bytes))?;
-        let attr = os::stat(file)?;
-        let Some(needed) = grown_bytes_after_write(&attr, offset, bytes) else { return Ok(None) };
+        let is_granted = self.grant_space_to_file_with_attr(id, file, attr, offset.saturating_add(bytes))?;
+        let Some(needed) = grown_bytes_after_write(attr, offset, bytes) else { return Ok(None) };
         self.require_growth_allowed(
             &FileGrowthFacts { is_granted, ..self.growth_facts_of_staged_value(needed) },
             GrowthCheckOccasion::Write,
@@ -145,17 +145,16 @@ impl SpaceAllocator {
     pub(in crate::store) fn check_edit_growth_or_evict_value(
         &self,
         id: NodeId,
-        file: &File,
+        attr: &Attr,
         range: Range<u64>,
         is_granted: bool,
     ) -> Result<()> {
         self.require_edited_value_within_quota(id)?;
-        let attr = os::stat(file)?;
         if range.end <= attr.size_bytes {
             return Ok(());
         }
-        let grown = allocated_bytes_after_extension(&attr, range);
-        let growth = FileGrowthFacts { is_granted, ..self.growth_facts_of_edit(id, &attr, grown) };
+        let grown = allocated_bytes_after_extension(attr, range);
+        let growth = FileGrowthFacts { is_granted, ..self.growth_facts_of_edit(id, attr, grown) };
         if let FileGrowthVerdict::Discard(_) =
             decide_whether_file_may_grow(&growth, GrowthCheckOccasion::Write)
         {
@@ -247,14 +246,15 @@ impl SpaceAllocator {
         &self,
         id: NodeId,
         file: &File,
+        attr: &Attr,
         range: Range<u64>,
         is_short_of_room: bool,
     ) -> Result<()> {
         if is_short_of_room {
-            let grown = allocated_bytes_after_extension(&os::stat(file)?, range.clone());
+            let grown = allocated_bytes_after_extension(attr, range.clone());
             self.require_edited_size_within_quota(id, grown)?;
         }
-        let is_granted = self.grant_space_up_to_offset(id, file, range.end)?;
-        self.check_edit_growth_or_evict_value(id, file, range, is_granted)
+        let is_granted = self.grant_space_to_file_with_attr(id, file, attr, range.end)?;
+        self.check_edit_growth_or_evict_value(id, attr, range, is_granted)
     }
 }

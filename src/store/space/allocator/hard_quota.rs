@@ -53,7 +53,26 @@ impl SpaceAllocator {
         if !self.base.node(id).never_evicts {
             return Ok(false);
         }
-        let attr = os::stat(file)?;
+        self.grant_space_to_file_with_attr(id, file, &os::stat(file)?, end)
+    }
+
+    /// Whether a write up to `end` needs no more space than a file with `attr` has been granted, and so cannot evict for it.
+    pub(crate) fn needs_no_grant(&self, id: NodeId, attr: &Attr, end: u64) -> bool {
+        let index = self.base.index.lock();
+        let has = round_up_to_block_size(attr.size_bytes);
+        !index.is_never_evicted(id) || end <= has && index.has_space_grant_of_at_least(id, has)
+    }
+
+    pub(super) fn grant_space_to_file_with_attr(
+        &self,
+        id: NodeId,
+        file: &File,
+        attr: &Attr,
+        end: u64,
+    ) -> Result<bool> {
+        if !self.base.node(id).never_evicts {
+            return Ok(false);
+        }
         let has = round_up_to_block_size(attr.size_bytes);
         let needs = round_up_to_block_size(end);
         // Filling a hole takes space without making the file longer. The block count alone does not reveal a hole,
