@@ -18,6 +18,7 @@ use crate::error::{failed_action_error, invalid_input_error, is_disconnect};
 
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 const STAND_IN_DRIVE_SIZE_BYTES: u64 = 1 << 40;
+const MAX_BRIEF_STATUS_BYTES: usize = 2048;
 const TENANT_NAME_RULE: &str =
     "a tenant's name is 1 to 64 characters of A-Z a-z 0-9 . _ - and does not start with a dot";
 
@@ -276,12 +277,21 @@ impl Tenant {
     /// The tenant's name and status. Unlike a control command, reading the status needs no write permission.
     pub(crate) fn status(&self) -> Result<(String, Value)> {
         let path = self.virtual_file("status");
-        let status: Value = serde_json::from_slice(&self.read_virtual_file("status")?)
+let text = self.brief_status().map_or_else(|| self.read_virtual_file("status"), Ok)?;
+let status: Value = serde_json::from_slice(&text)
             .map_err(|e| failed_action_error("parse", &path, e))?;
         let name = status["tenants"][0]["name"]
             .as_str()
             .ok_or_else(|| Error::other(format!("{path:?} names no tenant")))?;
         Ok((name.to_owned(), status))
+    }
+
+    /// The members of the status that the library uses, in one request. The daemon gives them only while all is well.
+    fn brief_status(&self) -> Option<Vec<u8>> {
+        let mut text = vec![0; MAX_BRIEF_STATUS_BYTES];
+        let length = rustix::fs::getxattr(&self.root, "user.fencefs.status", &mut text[..]).ok()?;
+        text.truncate(length);
+        Some(text)
     }
 
     fn read_virtual_file(&self, name: &str) -> Result<Vec<u8>> {

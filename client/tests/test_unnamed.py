@@ -53,6 +53,15 @@ def test_a_put_takes_four_requests_and_a_repeated_get_by_path_two_and_a_checksum
         assert sum(get.values()) <= (2.1 + checksum) * len(keys), get
 
 
+def test_a_put_and_a_delete_of_one_key_do_not_open_the_status(mount):
+    keys = names("k", 50)
+    with fencefs.Cache(mount.tenant) as cache:
+        before = requests(mount)
+        for key in keys:
+            assert all(put(cache, [key]) + cache.delete([key]))
+        assert requests(mount)["read"] - before.get("read", 0) < len(keys)
+
+
 def test_the_longest_keys_fill_several_batches_beside_stored_and_damaged_ones(mount):
     keys = [f"{number:k>1024}" for number in range(40)]
     with fencefs.Cache(mount.tenant) as cache:

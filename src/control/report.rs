@@ -63,10 +63,10 @@ use crate::ledger::{FleetMemberStatus, Pending, Request, RequestState, StorageSt
 use crate::long_step::{self, RecentlyAdvancedStep};
 use crate::os::kernel;
 use crate::scope::{Audience, HIDDEN_REMOVAL_ERROR};
-use crate::store::Store;
 use crate::store::counters::Reason;
 use crate::store::mooncake::attach::AttachedStatus;
-use crate::store::status::{TenantCounts, TenantStatus};
+use crate::store::status::{BriefStatus, TenantCounts, TenantStatus};
+use crate::store::{NodeId, Store};
 
 /// The facts for the status and the metrics that only the FUSE layer knows.
 #[derive(Debug, Clone, Copy)]
@@ -162,6 +162,18 @@ pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Re
         fleet_health: removals.is_shared().then(|| fleet_health(removals)),
     };
     Ok(into_json_map(json!(status)))
+}
+
+/// The members of a tenant's status that the library needs for each put. `None` if it must read the whole status.
+pub(crate) fn brief_status(removals: &Removals, tenant_dir: NodeId) -> Option<Value> {
+    let BriefStatus { storage_id, quota_bytes, name, epoch, was_cleared } =
+        removals.store().reporter.brief_status(tenant_dir)?;
+    Some(json!({
+        "storage_id": storage_id,
+        "quota_bytes": quota_bytes,
+        "coordinator": removals.coordinator(),
+        "tenants": [{ "name": name, "state": "ready", "epoch": epoch, "was_cleared": was_cleared }],
+    }))
 }
 
 /// The latest generation that `audience` may know. `applied` is that of its own tenants, which other tenants' removals

@@ -54,6 +54,8 @@ use crate::store::{NodeId, ROOT, SetAttr};
 
 const TTL_XATTR: &str = "user.fencefs.ttl";
 const RETAIN_XATTR: &str = "user.fencefs.retain";
+/// On a tenant's directory, it gives the library in one request what it would otherwise read from `.fencefs/status`.
+const BRIEF_STATUS_XATTR: &str = "user.fencefs.status";
 const ACL_ACCESS: &str = "system.posix_acl_access";
 const ACL_DEFAULT: &str = "system.posix_acl_default";
 
@@ -181,6 +183,9 @@ impl AttributeEditor {
             }
             WRITES_XATTR if self.store.node(id).is_tenant_dir => {
                 if self.store.node(id).is_plain { Writes::Plain } else { Writes::Atomic }.as_str().to_owned()
+            }
+            BRIEF_STATUS_XATTR if self.store.node(id).is_tenant_dir => {
+                self.virtual_files.brief_status_text(id).ok_or_else(no_such_attribute_error)?
             }
             _ if self.is_root_or_tenant_dir(id) => return Err(no_such_attribute_error()),
             TTL_XATTR if !self.store.node(id).is_directory => {

@@ -50,6 +50,7 @@ use crate::fuse::virtual_files::streams::{ControlFileUser, OpenVirtualFiles, Pen
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
 use crate::scope::Audience;
+use crate::store::NodeId;
 use crate::store::Store;
 
 /// Formats JSON objects, one on each line.
@@ -261,6 +262,10 @@ impl VirtualFiles {
     fn status_text(&self, audience: &Audience) -> Result<Vec<u8>> {
         report::status(&self.removals, self.mount_facts(audience), audience)
             .map(|status| to_json_lines([status]))
+    }
+
+    pub(super) fn brief_status_text(&self, tenant_dir: NodeId) -> Option<String> {
+        report::brief_status(&self.removals, tenant_dir).map(|status| status.to_string())
     }
 
     /// The tenants that the caller may learn about through a virtual file.

@@ -87,6 +87,15 @@ pub struct SpaceReport {
     pub keys: u64,
 }
 
+/// A few members of one tenant's status.
+pub(crate) struct BriefStatus {
+    pub(crate) storage_id: String,
+    pub(crate) quota_bytes: u64,
+    pub(crate) name: String,
+    pub(crate) epoch: u64,
+    pub(crate) was_cleared: bool,
+}
+
 /// The store's part of the status object.
 #[derive(Debug, Serialize)]
 pub struct StoreStatus {
@@ -314,5 +323,22 @@ impl StatusReporter {
             available_bytes: free_bytes.saturating_sub(GRANT_BLOCK_BYTES),
             keys,
         }
+    }
+
+    /// What the writers of a tenant must know of it. `None` during a removal and in a stand-in, which the status explains.
+    pub(crate) fn brief_status(&self, tenant_dir: NodeId) -> Option<BriefStatus> {
+        if self.base.disk.is_stand_in_store() {
+            return None;
+        }
+        let tenant_epoch = self.base.tenant_epoch_of(tenant_dir).ok()?;
+        let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch).ok()?;
+        let storage = &self.base.root.storage;
+        Some(BriefStatus {
+            storage_id: storage.identity().to_string(),
+            quota_bytes: self.quotas.usage(Some(&tenant_epoch.tenant)).2,
+            name: tenant_epoch.tenant.to_string(),
+            epoch: storage.epoch_shown_to_programs(&tenant_epoch.tenant, tenant_epoch.epoch).0,
+            was_cleared: tenant_epoch.epoch.0 > 0,
+        })
     }
 }
