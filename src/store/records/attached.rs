@@ -1,5 +1,5 @@
 //! The part of `Records` that serves and deletes values in the attached legacy directory. `open.rs` and `retire.rs` call
-//! it, so that a put, a get or an eviction need not know where a value is.
+//! it, and a put, a get or an eviction calls the same functions for both kinds of value.
 //!
 //! A *shadow* is a legacy file that is hidden by a record of the same key. A shadow that cannot be unlinked still counts
 //! as usage; a rewrite, an eviction, a removal or the next start tries to delete it again.

@@ -49,7 +49,7 @@ impl Index {
     pub fn hide(&mut self, id: NodeId, now: Timespec) -> Result<()> {
         let node = self.linked(id)?;
         let number = node.tenant;
-        let hidden = Usage { bytes: node.bytes(), keys: u64::from(node.dir.is_none()) };
+        let hidden = node.usage();
         self.unlink(id, now)?;
         if let Ok(Some(dir)) = self.get_mut(id).map(|node| node.dir.as_mut()) {
             dir.taken = true;

@@ -6,6 +6,7 @@ use std::time::Instant;
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
 use super::children::Children;
+use super::tenant_entry::Usage;
 use crate::key::RecordKind;
 use crate::key::TenantNumber;
 use crate::os::{Attr, FileHandle, Timespec};
@@ -219,6 +220,16 @@ impl Node {
     /// The bytes that usage counts for the node itself.
     pub(in crate::store) fn bytes(&self) -> u64 {
         self.blocks * 512
+    }
+
+    /// What the node adds to its tenant's usage while it is linked.
+    pub(super) fn usage(&self) -> Usage {
+        Usage { bytes: self.bytes(), keys: self.dir.is_none().into() }
+    }
+
+    /// The blocks of 512 bytes that the node's files take on the disk.
+    pub(in crate::store) fn blocks(&self) -> u64 {
+        self.blocks
     }
 
     /// A pending node without references, in the first generation of its slot.

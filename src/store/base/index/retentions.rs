@@ -148,7 +148,7 @@ impl Index {
             let Some(node) = node.filter(|_| table.of(slot) == Some(until)) else {
                 return Some(format!("node {slot} has a retention but is not a pinned key"));
             };
-            sums.adjust_retained_usage(node.tenant, Usage::default(), Usage { bytes: node.bytes(), keys: 1 });
+            sums.adjust_retained_usage(node.tenant, Usage::default(), node.usage());
         }
         let mut scopes = table.by_tenant.keys().copied().map(Some).chain([None]);
         (table.until.len() != table.queue.len() || scopes.any(|of| table.usage(of) != sums.usage(of)))

@@ -104,13 +104,14 @@ impl Index {
         id: NodeId,
         until: Option<RetentionEndUnixSeconds>,
     ) -> Result<()> {
-        let &Node { tenant, blocks, ref dir, .. } = self.linked(id)?;
-        if dir.is_some() || self.is_pinned_for_ever(id) {
+        let node = self.linked(id)?;
+        let (tenant, bytes) = (node.tenant, node.bytes());
+        if node.dir.is_some() || self.is_pinned_for_ever(id) {
             return Ok(());
         }
         self.set_pinned(id, until.is_some())?;
         if let Some(until) = until {
-            self.retentions.insert(id.slot(), tenant, blocks * 512, until);
+            self.retentions.insert(id.slot(), tenant, bytes, until);
         }
         Ok(())
     }

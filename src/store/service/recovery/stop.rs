@@ -397,7 +397,7 @@ fn checkpoint_entry_of(node: &Node, parent: u32) -> CheckpointEntry<'_> {
     let kind = if directory.is_some() { RecordKind::Directory } else { node.kind };
     let name = &*node.name;
     let pinned = node.pinned;
-    let blocks = node.bytes() / 512;
+    let blocks = node.blocks();
     let cookie = node.cookie;
     CheckpointEntry { parent, name, kind, pinned, blocks, cookie, heat: 0, handle: &[], directory }
 }

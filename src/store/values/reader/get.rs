@@ -25,7 +25,7 @@ pub(crate) enum ReadFrom {
 }
 
 impl ValueReader {
-    /// [`Self::open_value`] for a reader that may use O_DIRECT.
+    /// Opens a value for a get, and counts a hit. `None` is a miss.
     pub(crate) fn open_value(
         &self,
         id: NodeId,

@@ -75,7 +75,7 @@ impl KeyTree {
                         () if is_closed_tenant => 1,
                         () => 2 + dir.subdirs,
                     };
-                    let attr = attr_of_dir(&dir.attr, node.bytes() / 512);
+                    let attr = attr_of_dir(&dir.attr, node.blocks());
                     return Ok(Some(NodeAttr { kind: RecordKind::Directory, attr, links }));
                 }
                 _ if !is_linked => return Ok(None),
