@@ -9,7 +9,7 @@ use crate::cli::shared::control_client;
 use crate::cli::shared::mountpoint;
 use crate::control::status::Status;
 use crate::error::{Error, Kind, Result};
-use crate::os::mountinfo::{self, MountEntry};
+use crate::os::mountinfo;
 use crate::os::{self, Dir};
 
 pub(super) struct MeasuredMount {
