@@ -21,7 +21,8 @@ def follow(lines):
 
 
 def test_the_guide_leads_to_a_hit_after_a_rollout_and_back_out():
-    way_in, checks, way_out = map(commands, re.split(r"\n## (?:Look inside|Back out)\n", (TOP / "docs/kubernetes.md").read_text()))
+    first_steps = (TOP / "docs/kubernetes.md").read_text().partition("\n## The chart\n")[0]
+    way_in, checks, way_out = map(commands, re.split(r"\n## (?:Look inside|Back out)\n", first_steps))
     assert len(way_in) <= 6
     load_own("fencefs-adapters")
     load_vllm()

@@ -103,7 +103,7 @@ def test_a_mounted_drive_may_come_late_and_keeps_its_other_files(device):
 
 
 def apply_todays_manifests():
-    """As docs/containers.md says, but calls wait for the new daemon."""
+    """As docs/kubernetes.md says, but calls wait for the new daemon."""
     copy = shutil.copytree(MANIFESTS, STATE / "manifests", dirs_exist_ok=True)
     daemon = copy / "daemonset.yaml"
     daemon.write_text(daemon.read_text().replace("--options=max-wait=1s", "--options=no-max-wait"))

@@ -43,7 +43,7 @@ def pod_of(rendered, name):
 
 
 def test_the_manual_lists_every_host_path():
-    security = (TOP / "docs/containers.md").read_text().partition("### Security")[2].partition("\n### ")[0]
+    security = (TOP / "docs/kubernetes.md").read_text().partition("## Security")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `(fencefs[a-z-]*)` \| (`.*?) \|", security, re.MULTILINE)
     listed = {(pod, path) for pod, paths in rows for path in re.findall("`(.*?)`", paths)}
     mounted = set()

@@ -1,5 +1,5 @@
 # The CSI driver, on every node that has the mount of daemonset.yaml (apply that first). It is a pod of its own, so
-# that replacing it interrupts no volume. docs/containers.md says where the three images come from.
+# that replacing it interrupts no volume. docs/installing.md says where the three images come from.
 # Adjust the paths if kubelet's directory is not /var/lib/kubelet.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver

@@ -1,4 +1,4 @@
-# docs/containers.md shows how to use these values. Install this chart only once in a cluster.
+# docs/kubernetes.md shows how to use these values. Install this chart only once in a cluster.
 
 image:
   # The registry that holds the images fencefs and fencefs-csi, including any path before the images' names.
