@@ -5,24 +5,14 @@
 //!
 //! # Long steps (docs/reference/operations.md)
 //!
-//! Some steps visit every key, and so take long in a large cache.
-//! Such steps occur in a start, a stop, a reload, `fencefs remove-all` and `fencefs status --check`.
-//! Each long step logs how far it has come every 10 s, at the log level `info`.
-//! Commands show that progress when they run on a terminal.
-//! systemd shows the progress of a start, reload or stop in the unit's status.
+//! In a large cache, a start, a stop, a reload, `fencefs remove-all` and `fencefs status --check` can take long.
+//! Their progress shows on a terminal, in the unit's status, and in the log at the level `info`.
+//! While they make progress, they are not ended by systemd, `--watchdog`, `--take-over`, `--reload`
+//! or the DaemonSet's probes.
+//! `fencefs umount` and `fencefs remove-all` keep waiting too, unless you give `--timeout`.
 //!
-//! A timeout does not end a long step as long as the step makes progress.
-//! That holds for:
-//!
-//! - systemd's timeouts and systemd's watchdog;
-//! - the options `--watchdog`, `--take-over` and `--reload`;
-//! - the probes of the Kubernetes DaemonSet;
-//! - `fencefs umount` and `fencefs remove-all`, unless you give them `--timeout`.
-//!
-//! There are two exceptions.
-//! A sync of the disk's filesystem reports no progress, so a very slow sync can run into a timeout, such as
-//! the 90 seconds that the systemd unit allows for a stop.
-//! And Kubernetes cannot extend a pod's grace period, so the DaemonSet allows a fixed ten minutes for a stop.
+//! A very slow sync of the disk reports no progress, so it can exceed the 90 seconds that the unit allows for a stop.
+//! The DaemonSet allows a fixed ten minutes for a stop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,46 +4,38 @@
 //! out on request. A read-only mount cannot create that socket. The daemon opens a record through an idmapped mount, in
 //! which it has no owner, so its mode must let "others" read it.
 //!
+//! The daemon checks and counts a lent value as it does an open(2). Neither a lent descriptor nor the channel keeps the
+//! mount busy. A holder's fsync(2) takes the kernel's only report of a write error, so the library never syncs one. It reads
+//! by the value's path if the length has changed during a read, or if the record was written after its deletion.
+//!
+//! After a removal, a deleted value that is still lent may count only once all removals have deleted their files. It never
+//! counts if it was quarantined, was deleted just before a crash, or if the daemon ended during the removal.
+//!
 //! # When the daemon lends (docs/reference/library.md)
 //!
-//! The daemon checks and counts a [lent](../library.md#lending) value as it does an open(2). Neither a lent
-//! descriptor nor the socket that carries it keeps the mount busy. The library opens paths instead with a
-//! daemon that is too old to lend, and during a reload.
+//! [Lending](../library.md#lending) needs a kernel fix for file leases of March 2023, and on tmpfs Linux 6.3.
+//! The library opens paths instead during a reload, and in these cases:
 //!
-//! The daemon lends through an idmapped mount of the store, in which the records have no owner. The kernel
-//! must refuse file leases (`F_SETLEASE`) there, since a borrower's lease would make the daemon's own opens
-//! fail. That needs a kernel fix of March 2023, and on tmpfs Linux 6.3.
+//! - The process is outside the daemon's PID namespace, or has `CAP_DAC_READ_SEARCH` or `CAP_LEASE` but not `CAP_SYS_ADMIN`.
+//!   The daemon checks only the process that asks, which can pass the descriptor on.
+//! - The value is being written, is a symbolic link, or is attached.
+//! - The daemon would verify the value's checksum, and the borrower does not.
 //!
-//! The daemon does not lend to a process outside its PID namespace, or to one that has `CAP_DAC_READ_SEARCH`
-//! or `CAP_LEASE` but not `CAP_SYS_ADMIN`. It checks only the process that asks, which can pass the
-//! descriptor on.
-//!
-//! It does not lend these values:
-//!
-//! - a value that is being written, a symbolic link, or an attached value;
-//! - a value whose checksum an open would verify first, unless the borrower verifies it, as the library does by
-//!   default;
-//! - a value that belongs to the one user ID which the idmapped mount must map. That ID is drawn at each boot
-//!   from the billion that begin at 2,147,483,648, and chown(2) to it fails with EINVAL.
+//! Lending reserves one random user ID above 2,147,483,647 at each boot, and chown(2) to it fails with EINVAL.
 //!
 //! # Lent descriptors (docs/reference/library.md)
 //!
-//! Even root in a container cannot change, link or lease a lent record. These limits remain:
+//! Even root in a container cannot change, link or lease a lent record.
+//! These limits remain:
 //!
-//! - A descriptor sees edits in place, and zeros if the daemon truncates a record that outgrew its quota. So
-//!   every borrower must check the length and times after a read. The library does that, and reads by the
-//!   value's path if the length has changed, or if the record was written after its deletion.
-//! - A deleted value counts for its tenant until its descriptor is closed, also after a reload or a crash.
-//!   After a removal, the daemon may begin to count it only once all removals have deleted their files. The
-//!   value is not counted if it was quarantined, was deleted in the last seconds before a crash, or if the
-//!   daemon ended while a removal was deleting files.
-//! - Before the daemon ends, it makes one system call for each removed record that may still be held.
-//! - A holder's fsync(2) takes the kernel's only report of a write error, so the library never syncs a lent
-//!   descriptor.
-//! - A reader that delays its own page faults holds the record's lock, and so delays its eviction.
-//! - After each reload, a tenant's programs can leave 512 descriptors and 256 sockets unread that the daemon
-//!   has sent to them. They count against the limit on open files of any root process that sends descriptors
-//!   without `CAP_SYS_ADMIN` or `CAP_SYS_RESOURCE`.
+//! - A descriptor sees edits in place, and zeros if the daemon truncates a record that outgrew its quota.
+//!   So a borrower must check the length and times after a read, as the library does.
+//! - A borrower must not sync the descriptor, or the daemon can miss a write error.
+//! - A deleted value normally counts for its tenant until its descriptor is closed.
+//! - A reader that delays its own page faults delays the value's eviction.
+//! - After each reload, a tenant's programs can leave 512 descriptors and 256 sockets unread.
+//!   These count against the limit on open files of any root process that sends descriptors without `CAP_SYS_ADMIN`
+//!   or `CAP_SYS_RESOURCE`.
 
 use std::fs::File;
 use std::io::{ErrorKind, IoSliceMut, Result};

@@ -1,12 +1,13 @@
 //! `fencefs bump`: makes a fleet accept its ledger again, although a restore of etcd has set it back.
 //!
+//! It advances the generations far enough that no new request reuses the number of a lost one, and lets each store
+//! register with etcd once more.
+//!
 //! # A restored ledger (docs/reference/removals.md)
 //!
-//! After a [restore of etcd](../removals.md#after-a-restore-of-etcd), `fencefs bump` advances the generations
-//! of removal requests by 1,000,000,000, so that no new request reuses the number of a lost request. It also
-//! lets each store register with etcd once more. Running `bump` does no harm if no request was lost.
-//!
-//! The command fails if etcd has no ledger at the given address.
+//! After a [restore of etcd](../removals.md#after-a-restore-of-etcd), `fencefs bump` advances the
+//! generations by 1,000,000,000.
+//! It does no harm if no request was lost, and fails if etcd has no ledger at the given address.
 //!
 //! # bump (docs/reference/formats.md)
 //!

@@ -8,7 +8,7 @@
 //!   store, or is older than the data. `--repair` cannot repair this.
 //! - `epoch`: A directory with a tenant's records from before a removal still exists. `--repair` deletes the
 //!   directory, in the same way as `trash`.
-//! - `rename`: An older release left a directory rename unfinished, and the tenant has been cleared since.
+//! - `rename`: A directory rename was left unfinished, and the tenant has been cleared since.
 //!   `--repair` drops the unfinished rename.
 //! - `staging`, `trash`: A crash left unfinished values behind (`staging`), or a removal left files that it
 //!   had yet to delete (`trash`). `--repair` deletes them. Files in the trash that fencefs did not write are

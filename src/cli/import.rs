@@ -1,22 +1,16 @@
 //! `fencefs import`: copies a Mooncake directory's values into a store that is not mounted.
 //!
+//! It carries out the store's unfinished removals, and validates every entry of the directory, before it copies anything.
+//! The directories of SGLang's ranks follow one by one, and each is validated and checked for room in its turn.
+//!
 //! # Import (docs/reference/migration.md)
 //!
-//! These rules apply to `fencefs import STORE --from DIR`:
-//!
-//! - If the store has unfinished removals, the command carries them out first. If one of them fails, nothing
-//!   is imported.
-//! - The command validates every entry of DIR before it copies anything. A directory that it cannot read is
-//!   an error.
-//! - An import stops before the store reaches the point at which eviction would start, which is the high
-//!   watermark of any limit. If the command can tell beforehand that the values will not fit, it copies
-//!   nothing.
-//! - The directories of SGLang's ranks are imported after DIR itself, one by one. Each is validated and
-//!   checked for room when its turn comes.
-//! - Other subdirectories are searched for Mooncake's files, three levels deep. If one has any, the import is
-//!   not complete.
-//! - Once it has printed its summary, all copied values are on disk.
-//! - Values that were copied stay in the store even if the command fails.
+//! - `fencefs import` copies nothing if an unfinished removal fails, or if it can tell beforehand that
+//!   the values will not fit.
+//!   Otherwise it stops before the high watermark of any limit.
+//! - It imports the directories of SGLang's ranks too.
+//!   If it finds Mooncake's files in another subdirectory, up to three levels deep, it reports the import as incomplete.
+//! - Copied values stay even if the command fails, and are on the disk once it has printed its summary.
 //!
 //! # import (docs/reference/formats.md)
 //!

@@ -2,16 +2,12 @@
 //!
 //! # prefetch (docs/reference/cli.md)
 //!
-//! The reads of a [prefetch](../cli.md#prefetch) do not count as hits, and they do not change the eviction
-//! order. A mount runs one prefetch at a time.
+//! A mount runs one [prefetch](../cli.md#prefetch) at a time, and its reads count neither as hits nor as uses.
+//! The exit code is 0 at the limit of `--bytes` or `--time`, and 1 if a value could not be read.
 //!
-//! A prefetch that ends at the limit of `--bytes` or `--time` has exit code 0. If a value cannot be read, the
-//! daemon skips it, and the exit code is 1.
-//!
-//! In the control file, `prefetch` replies at once, and the daemon reads the values in the background. Its
-//! `path` is relative to the directory that holds `.fencefs`, and each component of the path must be
-//! percent-encoded. A tenant's control file can show or stop a prefetch only if that prefetch reads within
-//! the tenant.
+//! In the control file, `prefetch` replies at once.
+//! Its `path` is relative to the directory that holds `.fencefs`, with each component percent-encoded.
+//! A tenant's control file can show or stop only a prefetch within that tenant.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

@@ -2,17 +2,12 @@
 //!
 //! # Setting a quota (docs/reference/capacity.md)
 //!
-//! A tenant's quota may be larger than the store's quota. These settings are refused with EINVAL:
+//! `fencefs quota` refuses a quota of 0, a quota below the pinned bytes, a reserve above its tenant's quota, and reserves
+//! that add up to more than the store's quota.
+//! A tenant's quota may be larger than the store's.
+//! `fencefs mount --size` accepts a quota below the pinned bytes, and a pinned key is then evicted only if it grows.
 //!
-//! - a quota of 0;
-//! - a reserve that is larger than its tenant's quota;
-//! - reserves that add up to more than the store's quota.
-//!
-//! `fencefs quota` refuses to set a quota that is smaller than the pinned bytes. `fencefs mount --size`
-//! accepts such a quota, and the daemon then evicts a pinned key only if that key grows.
-//!
-//! Where it cannot write to the control file, as on a read-only mount, `fencefs quota` shows the limits from the
-//! status. Its JSON then lacks `quota_percent`, `disk_bytes` and `declared`.
+//! On a read-only mount, the JSON of `fencefs quota` lacks `quota_percent`, `disk_bytes` and `declared`.
 
 use std::path::PathBuf;
 

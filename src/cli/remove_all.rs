@@ -2,13 +2,11 @@
 //!
 //! # remove-all (docs/reference/cli.md)
 //!
-//! The name that `--id` gives to a removal request is one word of up to 1,024 bytes, without control
-//! characters or Unicode formatting characters. A request is refused if an earlier request had the same name
-//! but another scope (`--tenant`, `--global`) or another mode (`--logical`).
+//! The name of `--id` is one word of up to 1,024 bytes, without control or Unicode formatting characters.
+//! It is refused if an earlier request had the same name but another scope or mode.
 //!
-//! If an attempt to carry out the removal fails, the command prints the reason, and keeps waiting while the
-//! daemon tries again. The exit code is 1 if the daemon refuses the request, if the time runs out before the
-//! removal is complete, or if the daemon dies.
+//! If an attempt at the removal fails, the command prints the reason and keeps waiting.
+//! It exits with 1 if the request is refused, the time runs out or the daemon dies.
 //!
 //! # remove-all (docs/reference/formats.md)
 //!

@@ -2,23 +2,12 @@
 //!
 //! # umount (docs/reference/cli.md)
 //!
-//! Without `--lazy`, `fencefs umount` waits as follows:
+//! `fencefs umount` exits with 1 if a process or a container still uses the mount, which then stays.
+//! It also does so if the mount is gone but the daemon has not closed the store cleanly in time.
 //!
-//! - A container that is stopping gets 2 s to release the mount, or `--timeout` if that is longer.
-//! - Programs that read the event feed get 2 s to close it.
-//! - The helper process (`fencefs relay`) of an earlier command that timed out gets `--timeout` to exit, or
-//!   30 s by default.
-//! - The daemon gets `--timeout` to close the store. By default, the command waits until the daemon has made
-//!   no progress for 30 s.
-//!
-//! The exit code is 1 in two cases:
-//!
-//! - A process still uses the mount, or a container has it as a volume. The mount then stays in place.
-//! - The mount is gone, but the daemon did not close the store cleanly in time.
-//!
-//! SIGTERM and SIGINT make the daemon detach the mount at once. SIGHUP does the same if the daemon runs in
-//! the foreground. Within a second, the daemon then discards the files that were still being written, and
-//! exits. [Under a supervisor](operations.md#the-supervisor), a new daemon may take over instead.
+//! SIGTERM, SIGINT and, in the foreground, SIGHUP make the daemon detach the mount at once and discard the
+//! files that are being written.
+//! [Under a supervisor](operations.md#the-supervisor), a new daemon may take over instead.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

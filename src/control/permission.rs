@@ -3,18 +3,13 @@
 //!
 //! # Who counts as an administrator (docs/reference/operations.md)
 //!
-//! The daemon authorises a command for the user who writes it to the control file, not for the user who
-//! opened the file.
+//! A command has the rights of the user who writes it to the control file, not of the user who opened the file.
 //!
-//! Each tenant's directory has its own `.fencefs/control`, whose commands act only on that tenant.
-//! Users who can write to the tenant's directory can open this file.
-//!
-//! In a tenant's control file, and on a mount of a single tenant (`--tenant`), root counts as an
-//! administrator only if it has CAP_SYS_ADMIN in the daemon's user namespace.
-//!
-//! A daemon that runs in its own PID namespace cannot see the capabilities of callers outside that namespace.
-//! In a tenant's control file, the daemon does not accept such a root caller as an administrator.
-//! On a mount with `--tenant` it does accept that caller, because such a mount has no other control file.
+//! In a tenant's control file, and on a mount with `--tenant`, root is an administrator only with CAP_SYS_ADMIN in the
+//! daemon's user namespace.
+//! A daemon in its own PID namespace cannot see the capabilities of callers outside it.
+//! It accepts such a root as an administrator on a mount with `--tenant`, but not in a tenant's
+//! control file of another mount.
 
 use super::command::{Command, ControlLine};
 use crate::error::{Error, Kind, Result};

@@ -13,8 +13,7 @@
 //!   request, and of the targets that were retired with `fencefs forget`.
 //! - `waits_for`: The targets whose acknowledgement is still missing, each with its ID in `storage`. In a
 //!   fleet, `requests` and `query` also give each one's `host`, `state` and `last_contact_ms`.
-//! - `last_error`, `last_error_ms`: Why the last failed attempt failed, and when. The time is null if an
-//!   older version of fencefs recorded the failure.
+//! - `last_error`, `last_error_ms`: Why the last failed attempt failed, and when. The time can be null.
 //! - `failed_attempts`: How many attempts have failed.
 //! - `submitted_ms`, `completed_ms`: When the request was made, and when it became complete.
 //!

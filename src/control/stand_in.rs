@@ -3,44 +3,42 @@
 //! To a client, a stand-in behaves like a full cache, which may evict values and refuse puts. Any other change is either
 //! carried into the store whole (`store/service/stand_in/change_back.rs`), or waits, or fails.
 //!
+//! A stand-in writes nothing to the root disk. In a fleet it polls for removals, but none waits for it. A removal takes its
+//! values and leaves its directories, since an engine may have made them after the request. A directory that was made on
+//! demand can return after a miss of its own name, with the keys that nobody asked for.
+//!
+//! While the store opens, a waiting change of a directory, or a listing that does not use opendir(3), holds up the other
+//! calls in that directory. Before Linux 6.9, so does a waiting write. After a crash, the first call in a tenant waits while
+//! the kernel drops the names that it has cached there, which takes seconds for a million directories.
+//!
 //! # The stand-in (docs/reference/operations.md)
 //!
-//! [A stand-in](../operators.md#the-stand-in) shows a quota of 1 PiB, and writes nothing to the root disk.
-//! When the store takes over, it gets up to 2,048 new directories of each tenant, and 1,024 small files in all.
-//! The others count as evicted. A put that spans such a change can fail with ENOENT or ESTALE.
-//!
-//! In a fleet, a stand-in asks for removals as often as a daemon does, but no removal waits for it. A removal takes
-//! its values and leaves its directories, since an engine may have made them after the request.
-//!
-//! The daemon reads from `/proc` which path a call has missed. If it cannot, as for a 32-bit program or one outside its
-//! PID namespace, the store drops all values below the first name that was missed. A directory that was
-//! [made on demand](../capacity.md#directories) can return after a miss of its own name, with the keys that nobody asked
-//! for. The ioctls that look keys up fail with ENODEV.
+//! [A stand-in](../operators.md#the-stand-in) shows a quota of 1 PiB, and its ioctls that look keys up fail with ENODEV.
+//! When the store takes over, it keeps up to 2,048 new directories of each tenant and 1,024 small files in all.
+//! A put that spans that change can fail with ENOENT or ESTALE.
+//! A miss by a 32-bit program, or by one outside the daemon's PID namespace, costs all stored values below the
+//! first name that was missed.
 //!
 //! These limits apply while the store is being opened:
 //!
 //! - A tenant can write 4,096 keys, and further puts fail with ENOSPC.
 //! - The creation of a Kubernetes volume waits.
-//! - A get finds up to 1,024 stored files of each tenant, of at most 16 KiB. It finds none that has a time to live, and
-//!   none in a fleet.
-//! - After a crash, the first call in a tenant waits while the kernel drops the names that it has cached there.
-//!   With a million used directories, that takes several seconds.
-//! - A waiting change of a directory, or a listing that does not use opendir(3), holds up the other calls in that
-//!   directory. Before Linux 6.9, so does a waiting write.
+//! - A get finds up to 1,024 stored files of each tenant, of at most 16 KiB, but none with a time to live or in a fleet.
 //!
 //! These limits apply without the drive:
 //!
-//! - The stand-in knows the 1,024 directories nearest to the top of each tenant, and 4,096 in all. After a crash,
-//!   it can lack the last minute's changes to them. Another directory that a program still uses gets the owner and
-//!   mode of its parent. A returning drive keeps its own settings for each directory that the stand-in did not know.
-//! - After a crash, it can lack the last minute's pins. Such a key misses, and returns with the drive.
-//! - After 1,024 different names have missed in the mount's root, a further one fails with ENODEV.
-//! - If the stand-in has admitted a user to a directory that the store closes to that user, all working directories,
-//!   descriptors and volumes below that directory fail with ESTALE once the store serves.
-//! - In a tenant that never evicts, mkdir fails too, so a volume needs a directory that the stand-in knows.
-//! - Setting a `user.*` attribute of a directory fails with ENODEV, as does reading `.fencefs/requests` or
-//!   `.fencefs/fleet`. After a boot without the drive, so does a write that names an epoch.
-//! - A program that keeps its whole cache in [one large file](../clients.md#a-tier-that-is-one-large-file) must be restarted.
+//! - The stand-in knows the 1,024 directories nearest to the top of each tenant, and 4,096 in all.
+//!   Another directory that a program still uses gets the owner and mode of its parent.
+//! - After a crash, it can lack the last minute's pins and changes of directories.
+//!   Such a pinned key misses, and returns with the drive.
+//! - If it has admitted a user to a directory that the store closes to that user, all descriptors, working directories and
+//!   volumes below it fail with ESTALE once the store serves.
+//! - ENODEV also answers setting a directory's `user.*` attribute, reading `.fencefs/requests` or `.fencefs/fleet`, and a
+//!   miss in the mount's root after 1,024 others.
+//!   After a boot without the drive, it answers a write that names an epoch.
+//! - In a tenant that never evicts, a volume needs a directory that the stand-in knows.
+//! - A program that keeps its whole cache in
+//!   [one large file](../clients.md#a-tier-that-is-one-large-file) must be restarted.
 //! - On a smaller drive, a tenant whose reserve no longer fits gets none, and can be evicted.
 
 use crate::control::command::{Command, ControlLine};

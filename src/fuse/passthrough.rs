@@ -2,28 +2,17 @@
 //!
 //! # Memory limits of cgroups (docs/reference/operations.md)
 //!
-//! The kernel charges a page of the page cache to the cgroup that first reads or writes it.
-//! With passthrough, that is the engine's cgroup.
-//!
-//! Without passthrough, a value that is loaded from its start is cached only in the mount.
-//! One that is written, or read at random, without O_DIRECT is in the page cache twice.
-//! The engine's cgroup is charged for the pages of the file in the mount, and the daemon's cgroup for the
-//! pages of the underlying file on the disk.
-//! The kernel can reclaim either copy when the cgroup that is charged for it reaches its memory limit.
-//! However, kubelet counts pages that were read twice as used memory.
-//!
-//! vLLM and our adapters use O_DIRECT, which puts nothing into the page cache.
+//! With passthrough, a value's pages in the page cache count for the cgroup of the engine that first uses them.
+//! Without passthrough, a value that is written or read at random is cached twice, and the second copy counts
+//! for the daemon's cgroup.
+//! The kernel can reclaim both copies, but kubelet counts pages that were read twice as used memory.
+//! vLLM and our adapters use O_DIRECT, which caches nothing.
 //!
 //! # GPUDirect Storage (docs/reference/operations.md)
 //!
-//! A FUSE file has no block device, even with passthrough, and NVIDIA's library cuFile needs one.
-//!
-//! - vLLM's `FSOffloadingSpec` should refuse to start.
-//!   It forbids cuFile to fall back to host memory, and it tests the direct path.
-//! - With LMCache's GDS backends, cuFile at best copies the data through host memory.
-//!   LMCache does not turn GDS off by itself on a FUSE filesystem.
-//! - Our adapters move data between the disk and the engine's pinned host memory with O_DIRECT.
-//!   The engine then copies the data to the GPU.
+//! NVIDIA's library cuFile needs a block device, which a FUSE file lacks.
+//! So vLLM's `FSOffloadingSpec` should refuse to start.
+//! LMCache does not turn GDS off by itself, and its GDS backends at best copy the data through host memory.
 
 use std::fs::File;
 use std::os::fd::AsFd;

@@ -2,9 +2,9 @@
 //!
 //! # Buffered loads on older kernels (docs/reference/files.md)
 //!
-//! Before Linux 7.3, a buffered load without passthrough takes one request for each 128 KiB. On such a kernel a daemon
-//! that runs as root therefore raises the mount's `read_ahead_kb` in `/sys/class/bdi` from 128 to 1024. It leaves any
-//! other value alone. A fault in a memory map then reads up to 1 MiB.
+//! Before Linux 7.3, a daemon that runs as root raises the mount's `read_ahead_kb` in `/sys/class/bdi` from 128 to 1024,
+//! which speeds up loads without passthrough.
+//! It leaves any other value alone.
 
 use std::fs;
 

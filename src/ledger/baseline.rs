@@ -12,22 +12,24 @@
 //! 3. A store that has not noted all requests up to a tenant's baseline is a snapshot. It clears that tenant.
 //! 4. A fleet drops nothing while one of its stores runs a release that knows no baseline.
 //!
+//! The ledger keeps the 32 deleted tenants that were cleared last, and drops the others after every 32nd request. In
+//! a fleet, a tenant counts as deleted once no host has it and its removals are complete, and nothing is dropped
+//! while a host has lost contact.
+//!
 //! # Deleted tenants (docs/reference/removals.md)
 //!
-//! fencefs remembers the [epochs](../removals.md#epochs-and-conditional-writes) of the 32 deleted tenants that were
-//! cleared last. After every 32nd removal request it forgets the others, and keeps only the highest of their epochs.
-//! A tenant whose name it does not remember begins at that epoch, whether or not the name was used before.
+//! fencefs eventually forgets the [epochs](../removals.md#epochs-and-conditional-writes) of deleted tenants, and keeps
+//! only the highest of them.
+//! A tenant whose name it does not remember begins at that epoch.
 //! The client library drops a put to such a tenant if it first learns that epoch more than a second after the put.
 //!
-//! In a fleet, these rules apply too:
+//! In a fleet, that has two more effects:
 //!
-//! - A tenant counts as deleted once no host has it, and its removals are complete.
-//! - Nothing is forgotten while a host has lost contact, or has last run version 0.7.0 or older.
-//! - If a host makes a tenant just while the fleet forgets others, that tenant's epoch can rise once without a removal,
-//!   at the host's next poll of etcd. Its values stay, but a conditional write with the earlier epoch fails.
-//! - A store that has missed a forgotten removal cannot know which tenant was cleared. So it clears each of its tenants
-//!   that the rest of the fleet lacked when it forgot, even one that the store has made itself. This happens to an
-//!   outdated copy, to an original that was cut off while its copy ran, and to a stand-in that was cut off from etcd.
+//! - The epoch of a tenant that is made just then can rise once without a removal.
+//!   Its values stay, but a conditional write with the earlier epoch fails.
+//! - A store that has missed a forgotten removal clears each of its tenants that the rest of the fleet lacked then.
+//!   This happens to an outdated copy, to an original that was cut off while its copy ran, and to a stand-in that
+//!   was cut off from etcd.
 
 use std::collections::BTreeMap;
 

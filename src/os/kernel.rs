@@ -1,17 +1,4 @@
 //! Facts of the running kernel and its filesystems.
-//!
-//! # Kernels and architectures (docs/reference/operations.md)
-//!
-//! fencefs refuses to mount on a kernel without openat2(2), which came with Linux 5.6.
-//!
-//! Without file handles, name_to_handle_at(2) fails with EOPNOTSUPP, and virtiofsd uses file descriptors
-//! instead.
-//! Before Linux 6.9, programs do get file handles.
-//! Such a handle fails with ESTALE once the kernel has dropped the file's inode from its cache.
-//!
-//! The test on arm64 covers the engines' file operations with passthrough, before and after a crash of the
-//! daemon.
-//! It also covers writing and reading values with the wheel.
 
 use std::os::fd::AsFd;
 use std::sync::OnceLock;

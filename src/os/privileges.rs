@@ -3,22 +3,17 @@
 //! Capabilities belong to a thread, and new threads inherit them. So the main thread must call these functions before it
 //! starts any other.
 //!
+//! The supervisor keeps all of root's privileges, because a newer daemon may need more of them. It reads no external input.
+//!
 //! # What fencefs enforces (docs/reference/operations.md)
 //!
-//! - When fencefs prints a name, it escapes control characters, invisible characters and bidirectional
-//!   formatting characters as `\uXXXX`.
-//! - fencefs refuses a store if another user owns its directory or one of the files at its top, or can write to such
-//!   a file. It takes the write permission for the directory away from other users.
-//! - The daemon follows no symbolic link inside the store.
-//! - The daemon writes no core dump.
-//!
-//! A daemon that runs as root keeps only the capabilities `CHOWN`, `DAC_OVERRIDE`, `DAC_READ_SEARCH`,
-//! `FOWNER`, `FSETID`, `LEASE`, `LINUX_IMMUTABLE`, `SYS_ADMIN`, `SYS_PTRACE`, `SYS_RESOURCE`, `SYS_NICE` and
-//! `NET_ADMIN`.
-//! `src/os/privileges.rs` says why each is needed.
-//!
-//! The supervisor keeps all of root's privileges, because a newer daemon may need more of them.
-//! The supervisor reads no external input.
+//! - Printed names have their control, invisible and bidirectional formatting characters escaped as `\uXXXX`.
+//! - A store is refused if another user owns its directory or one of the files at its top, or can write to such a file.
+//!   fencefs takes the write permission for the directory away from other users.
+//! - The daemon follows no symbolic link inside the store, and writes no core dump.
+//! - A daemon that runs as root keeps only the capabilities `CHOWN`, `DAC_OVERRIDE`, `DAC_READ_SEARCH`, `FOWNER`, `FSETID`,
+//!   `LEASE`, `LINUX_IMMUTABLE`, `SYS_ADMIN`, `SYS_PTRACE`, `SYS_RESOURCE`, `SYS_NICE` and `NET_ADMIN`.
+//!   The supervisor keeps all of root's privileges.
 
 use std::os::unix::net::UnixDatagram;
 

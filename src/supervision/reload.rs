@@ -1,56 +1,27 @@
 //! The command's side of a reload: asks the daemon to reload in place, or the supervisor for a new daemon, and waits.
 //!
+//! A hand-over begins with the new program's self-check (`trial.rs`), which leaves the reserves of new tenants to the new
+//! daemon. If that daemon fails, the supervisor starts one with the old options. If the new version needs other FUSE
+//! features than the mount has, the supervisor starts a daemon of its own version.
+//!
+//! A create that the hand-over delays keeps its directory locked if root made the mount with `--no-allow-other`, or if the
+//! daemon cannot see the caller. A program that needs that directory before it closes its file may then run out of time.
+//!
 //! # The steps of a hand-over (docs/reference/operations.md)
 //!
-//! The reload prints what it has changed, and under systemd that output goes to the journal.
-//! SIGUSR1 makes the supervisor start a new daemon from the installed program, with unchanged options.
+//! A reload that changes only the tenants file needs no hand-over, unless the mount has `--attach-legacy`, the log file was
+//! moved or the settings for etcd have changed.
+//! A reload that changes nothing is a hand-over, and so is SIGUSR1 to the supervisor.
 //!
-//! A reload that changes only the tenants file needs no hand-over, but these reloads always do:
-//!
-//! - a reload in which nothing at all has changed;
-//! - a reload after the log file was moved or deleted, or after the settings for etcd in the
-//!   `--coordinator-file` have changed;
-//! - any reload of a mount with `--attach-legacy`;
-//! - a reload by SIGUSR1.
-//!
-//! A hand-over takes these steps:
-//!
-//! 1. The new program checks its options, the tenants file, the format of the stored data, the disk, and etcd
-//!    if the mount uses it.
-//!    If the check fails or takes more than 30 seconds, the old daemon keeps serving, and the log gives the
-//!    reason.
-//! 2. The old daemon saves the eviction order and syncs its data to the disk.
-//!    It still serves requests during this step.
-//! 3. The old daemon waits for programs to close the files that are open for writing.
-//!    On a mount without passthrough, where reads go through the daemon, it also waits for files that are
-//!    open for reading.
-//!    Each file gets 10 seconds from the start of this step, or from its open if that is later.
-//!    New opens are delayed meanwhile, for up to 1.25 seconds at a time.
-//!    If a file is still open after its time, calls on it fail with ESTALE once the new daemon takes over.
+//! 1. The new program checks its options, the tenants file, the store and etcd.
+//!    If that fails or takes more than 30 seconds, the old daemon serves on, and the log gives the reason.
+//! 2. The old daemon delays new opens, and waits for writers to close their files, and without passthrough for readers too.
+//!    Each file gets 10 seconds, and the step takes at most 40.
 //!    The log names the programs that were still writing.
-//! 4. The old daemon closes its data, and the new daemon takes over.
-//!    This works even while a tenant is being cleared.
-//!    Programs wait during this step, for a time that grows with the number of cached files.
-//!    `--max-wait` bounds that wait.
+//! 3. The new daemon takes over, and calls wait for a time that grows with the number of keys, up to `--max-wait`.
 //!
-//! These rules cover rarer situations:
-//!
-//! - Step 1 does not check whether the cache has room for the reserves of newly declared tenants.
-//!   The new daemon checks that in step 4.
-//!   If the reserves do not fit, the new daemon exits, and the supervisor process starts another daemon with
-//!   the options from before the reload.
-//! - If slow writers overlap so that step 3 has not ended after 20 seconds, new opens wait until it ends.
-//!   It ends after 40 seconds at the latest.
-//! - A create that step 3 delays keeps its directory locked if root made the mount with `--no-allow-other`, or if
-//!   the daemon cannot see the program's process.
-//!   A busy program that needs this directory before it closes its file, as for a rename, may then run out of time.
-//! - If the new version needs other FUSE features than the mount was made with, it cannot take the mount
-//!   over.
-//!   The supervisor then starts a daemon of the supervisor's own version.
-//! - At least half a second passes between two hand-overs.
-//! - If another filesystem is mounted inside the fencefs mount, fencefs refuses the hand-over.
-//!   If the inner mount exists only in another mount namespace, the hand-over proceeds and the inner mount is
-//!   detached.
+//! A hand-over is refused if another filesystem is mounted inside the mount.
+//! One that is mounted there only in another mount namespace is detached.
 
 use std::ffi::OsString;
 use std::time::Duration;

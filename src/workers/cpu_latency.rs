@@ -8,18 +8,10 @@
 //!
 //! # Processor sleep and priority (docs/reference/cli.md)
 //!
-//! Without `--no-keep-awake`, the daemon [keeps processors awake](../cli.md#processor-sleep) in one of two
-//! ways:
-//!
-//! - All idle processors stay awake if the daemon runs as root, the machine has at most 8 processors, and the
-//!   kernel has a cpuidle driver. The daemon requests this through `/dev/cpu_dma_latency`. It does so during
-//!   a burst of requests (16 within 20 ms), while it starts, and during a `remove-all`.
-//! - Otherwise only the daemon's event loop stays awake. An event loop is a thread that takes requests from
-//!   the kernel. After a request, it polls for the next one for up to 50 microseconds before it sleeps. It
-//!   polls only while no other event loop is active, and only if at least two processors are available.
-//!
-//! Event loops run at nice -15 if the daemon is permitted to set that. A daemon that you start with a
-//! non-default priority or scheduling policy keeps that setting.
+//! While it is busy, a daemon that runs as root on at most 8 processors keeps all of them
+//! [awake](../cli.md#processor-sleep), through `/dev/cpu_dma_latency`.
+//! The threads that take requests run at nice -15 if they may, unless you start the daemon with another
+//! priority or scheduling policy.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -157,5 +157,5 @@ monitoring:
 # Set it with `helm upgrade` before `helm uninstall`, which by itself leaves the stores on the nodes.
 erase: false
 
-# Leave this as it is. The chart refuses values that lack it, since they have the defaults of a chart before 0.7.0.
+# Leave this as it is. The chart refuses values that lack it, since they have outdated defaults.
 defaultsVersion: 2

@@ -2,15 +2,14 @@
 //!
 //! # A drive that fails or hangs (docs/reference/operations.md)
 //!
-//! With `--serve-without-drive`, fencefs checks an unused drive every two seconds, and tries a store that did not open
-//! every minute. A drive that fails again within an hour stays unused for 5 seconds. That pause doubles with each further
-//! outage, up to 10 minutes. A reload ends the pause, and so does unmounting the drive.
+//! With `--serve-without-drive`, a drive that fails repeatedly stays unused for up to 10 minutes.
+//! A reload ends that pause, and so does unmounting the drive.
 //!
-//! - A drive counts as hung after 5 minutes, instead of 15 seconds, if one of its devices keeps no I/O statistics or has
-//!   them switched off in `queue/iostats`.
-//! - Reads and writes that go straight to a hung drive, with passthrough or through a lent descriptor, hang inside the
-//!   kernel. Before Linux 6.9, so do the calls that the daemon had begun. Such a drive needs `umount --lazy`.
-//! - A drive that already hangs at boot can delay the start, and so can an automount of the drive.
+//! - A drive counts as hung only after 5 minutes if one of its devices has no I/O statistics (`queue/iostats`).
+//! - Calls that go straight to a hung drive, with passthrough or through a lent descriptor, hang inside the kernel.
+//!   Before Linux 6.9, so do the calls that the daemon had begun.
+//!   Such a drive needs `umount --lazy`.
+//! - A drive that hangs at boot can delay the start, and so can an automount of the drive.
 //! - systemd waits 90 seconds for a drive in fstab, unless its line has `x-systemd.device-timeout=`.
 
 use std::sync::mpsc::channel;

@@ -1,16 +1,14 @@
 //! Reads the settings of the coordinator, which keeps the removal requests, from `--coordinator` and `--coordinator-file`.
 //!
+//! The names of the settings may be in upper case, and the file may be in UTF-8 or UTF-16.
+//!
 //! # The settings for etcd (docs/reference/removals.md)
 //!
-//! These rules apply to the file of `--coordinator-file` and the URL of `--coordinator`, which
-//! [set up a fleet](../removals.md#set-up):
-//!
-//! - A value in the file may be in quotes, and may be followed by a comment (` # ...`). A password without
-//!   quotes cannot have a comment, because the whole rest of the line is taken as the password.
-//! - The names of the settings may be in upper case, and the file may be encoded in UTF-8 or UTF-16.
+//! - In the [file of `--coordinator-file`](../removals.md#set-up), a value may have quotes and a comment (` # ...`).
+//!   A password without quotes takes the whole rest of its line.
 //! - Settings on the command line override those in the file.
-//! - The URL can name the TLS files with `?ca=FILE&cert=FILE&key=FILE`, or the settings file with
-//!   `?config=FILE`. The URL can never contain a password.
+//! - The URL can name the TLS files with `?ca=FILE&cert=FILE&key=FILE`, or the settings file with `?config=FILE`,
+//!   but never has a password.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::PermissionsExt;

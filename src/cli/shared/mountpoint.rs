@@ -1,20 +1,11 @@
 //! Prepares the paths of a mount: makes them canonical, refuses unsuitable ones, and clears away dead mounts.
 //!
+//! If an earlier daemon is still closing the store, the command waits until that makes no progress for 10 s.
+//!
 //! # mount (docs/reference/cli.md)
 //!
-//! `fencefs mount STORE MOUNTPOINT` refuses these arguments:
-//!
-//! - STORE is a directory that has files but is not a store.
-//! - STORE names several directories, a device or a URL.
-//! - STORE is on a read-only disk.
-//! - MOUNTPOINT is a store, or lies inside a store.
-//!
-//! If an earlier daemon is still closing the store, the command waits for that daemon. It gives up when the
-//! closing makes no progress for 10 s.
-//!
-//! The command warns if STORE's parent directory is missing, since the drive may not be mounted. It also
-//! warns if MOUNTPOINT is not empty, since the mount hides the files there.
-//!
+//! STORE must be one directory on a writable disk, and is refused if it has files but is not a store.
+//! MOUNTPOINT must not be a store or lie inside one.
 //! The tenant of `--tenant` is created if it does not exist.
 
 use std::fs;

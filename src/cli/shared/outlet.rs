@@ -6,12 +6,9 @@
 //!
 //! # The log (docs/reference/operations.md)
 //!
-//! - A warning that repeats is logged 20 times, and after that only once a minute.
-//!   At the level `debug`, every repetition is logged.
-//! - Up to 1,024 lines wait for a full pipe.
-//!   Beyond that, the oldest are dropped.
+//! - A warning that repeats is logged 20 times, and then once a minute, except at the level `debug`.
 //! - The environment variable `FENCEFS_SYSLOG_SOCKET` names a datagram socket to use instead of `/dev/log`.
-//!   An empty value switches logging to syslog off.
+//!   An empty value switches syslog off.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -2,9 +2,8 @@
 //!
 //! # Mounting with a smaller quota (docs/reference/cli.md)
 //!
-//! A `--size` that evicts more than half of the stored data causes a warning in the log. On a terminal,
-//! `fencefs mount` also warns beforehand and waits 5 s, so that you can press Ctrl-C. It can do so only if it
-//! knows how much is stored: at a reload, or when the last daemon stopped cleanly.
+//! If `--size` would evict more than half of the data, `fencefs mount` on a terminal warns and waits 5 s for Ctrl-C.
+//! Without a terminal, or for a new mount after an unclean stop, only the log warns.
 
 use std::io::IsTerminal;
 use std::path::Path;

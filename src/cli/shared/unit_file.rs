@@ -5,22 +5,13 @@
 //!
 //! # The unit and fstab (docs/reference/operations.md)
 //!
-//! - The unit refuses to start if a setting is written in a way that systemd would misread.
-//!   It warns about any other variable in the file.
-//! - At boot, the unit waits for a drive that appears late.
-//!   If the drive does not appear, the machine still boots, and the journal names the missing drive.
-//! - systemd counts the unit as started once the mount answers requests.
-//!   `fencefs doctor` warns if Docker or podman may start before the unit.
+//! - The unit refuses to start if systemd would misread one of its settings.
+//! - If the drive does not appear, the machine still boots, and the journal names the missing drive.
 //! - Neither apt nor needrestart restarts the unit during an upgrade.
-//! - If you write your own unit, you can use `Type=notify` with `fencefs mount -f`.
-//!
-//! These rules apply to a line in fstab:
-//!
-//! - Add `noauto,x-systemd.automount` to mount the cache at the first access instead of at boot.
-//! - If the Debian package is installed, you can write the type as `fencefs` instead of `fuse.fencefs`.
-//! - The option `suid` has no effect in fstab.
-//! - `mount -o remount` is a `fencefs reload` with the line's options, and fails if that needs a missing supervisor.
-//!   A remount that changes only options of the kernel, such as `ro` and `noexec`, does nothing else.
+//! - Your own unit can use `Type=notify` with `fencefs mount -f`.
+//! - In fstab, `noauto,x-systemd.automount` mounts the cache at the first access, and `suid` has no effect.
+//!   With the Debian package, the type may be `fencefs`.
+//! - `mount -o remount` is a reload and needs a supervisor, unless it changes only options of the kernel, such as `ro`.
 
 use std::ffi::OsString;
 use std::io::Read;

@@ -2,14 +2,12 @@
 //!
 //! # Values of options (docs/reference/cli.md)
 //!
-//! Besides [sizes and times](../cli.md#values), options take values in these forms:
+//! Besides [sizes and times](../cli.md#values), options take these forms:
 //!
 //! - A percentage is a number from 1 to 100, with or without `%`.
-//! - Permission bits are written in octal, such as `0750`.
-//! - An address to listen on looks like `127.0.0.1:9469` or `localhost:9469`. With `:9469`, the daemon
-//!   listens on every address of the machine.
-//!
-//! Where an option offers a list of choices, you may write `_` for `-`, so `lru_chain` means `lru-chain`.
+//! - Permission bits are octal, such as `0750`.
+//! - An address is `HOST:PORT`, or `:PORT` for every address of the machine.
+//! - In a choice such as `lru-chain`, you may write `_` for `-`.
 
 use std::ffi::OsStr;
 

@@ -5,46 +5,27 @@
 //! waits for that invalidation: it holds the kernel's lock on `by-key`, and a rename between the two directories may hold
 //! the lock of the other directory.
 //!
+//! A key that had no usable path because of a conflict stays listed in `by-key`, and not in its own directory, until it is
+//! replaced or the store restarts. Its ordinary path works as soon as the conflict is gone.
+//!
 //! # Keys by name (docs/reference/files.md)
 //!
-//! In these cases a key has no usable path, and programs reach it only through
-//! [the directory `by-key`](../semantics.md#keys-by-name):
+//! A key has no usable path if it has a NUL or a component that is empty, `.` or `..`, or if its first
+//! component is `.fencefs`.
+//! Nor has a key that is also a directory of other keys, or that lies below a file.
 //!
-//! - The key contains a NUL, starts or ends with a slash, or has a component that is empty, `.` or `..`.
-//! - The key's first component is `.fencefs`.
-//! - The key conflicts with other keys. Either the key is also a directory of other keys, or it lies below a
-//!   key that is a file.
+//! In [the directory `by-key`](../semantics.md#keys-by-name), the unreserved bytes of RFC 3986 stand for themselves, and all
+//! others are written as `%XX`.
+//! The keys `.` and `..` are `%2E` and `%2E%2E`, and the empty key is `%`.
+//! Any other spelling gives ENOENT.
 //!
-//! A key's name in `by-key` is encoded as follows:
-//!
-//! - The bytes that RFC 3986 calls unreserved stand for themselves. Every other byte is written as `%XX` in
-//!   upper case.
-//! - The keys `.` and `..` are written as `%2E` and `%2E%2E`.
-//! - The empty key is written as `%`. Only an import can create the empty key.
-//! - Any other spelling of a key gives ENOENT. The encoded name of a directory gives ENOENT too.
-//!
-//! Calls in `by-key` behave as follows:
-//!
-//! - open, create, unlink, stat, extended attributes and pins work on every key. Creating a key that has an
-//!   ordinary path fails with ENOENT if the parent directory of that path does not exist.
-//! - rename works between two keys that have no usable path, and between such a key and an ordinary path. It
-//!   fails with EXDEV if a name in `by-key` stands for a key that has an ordinary path. Renaming a directory
-//!   fails with EPERM.
-//! - mkdir, mknod, symlink and link fail with EPERM.
-//!
-//! The directory `by-key` has the owner and mode of the tenant's directory. fencefs also checks the
-//! permissions of the directories on the key's ordinary path. A lookup needs search permission on those
-//! directories. For a change, fencefs also checks write permission and the sticky bit. If one of those
-//! directories has an ACL, only that directory's owner and root get access through `by-key`, and other users
-//! get EACCES.
-//!
-//! If a key had no usable path because of a conflict, its ordinary path works as soon as the conflicting file
-//! or directory is removed. But readdir goes on listing that key in `by-key`, and not in its own directory,
-//! until the key is replaced or the store restarts.
-//!
-//! An encoded name can be longer than the kernel allows for a name, which is 4,095 bytes (1,024 bytes before
-//! Linux 6.15). Programs cannot reach such a key, but fencefs still counts it, evicts it and deletes it in a
-//! removal. readdir does not list names that are longer than 3,944 bytes.
+//! - open, create, unlink, stat, extended attributes and pins work there, but mkdir, mknod, symlink
+//!   and link fail with EPERM.
+//! - If the key has an ordinary path, a create needs that path's directory, and a rename fails with EXDEV.
+//! - The permissions of the directories on the ordinary path apply.
+//!   If one of them has an ACL, only its owner and root get access.
+//! - Programs cannot reach a key whose encoded name exceeds 4,095 bytes, or 1,024 before Linux 6.15.
+//!   Listings omit names of more than 3,944 bytes.
 
 use std::borrow::Cow;
 

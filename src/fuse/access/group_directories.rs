@@ -4,15 +4,11 @@
 //!
 //! # Directories for a tenant's group (docs/reference/files.md)
 //!
-//! The attribute `user.fencefs.group_directories` of a tenant's directory has these values:
-//!
-//! - `off`: New directories get the mode that the program asks for.
-//! - `new`: A new directory that inherits the set-group-ID bit also gets `g+rwx`, regardless of the requested
-//!   mode and the umask.
-//! - `all`: New directories are treated as with `new`. The value also records that all existing directories
-//!   are already open to the group.
-//!
-//! If a chmod or chown takes a directory away from the group, fencefs changes the value from `all` to `new`.
+//! If a tenant's attribute `user.fencefs.group_directories` is `new`, a new directory that inherits the set-group-ID bit
+//! also gets `g+rwx`, whatever its mode and the umask.
+//! The value `all` does the same, and records that the existing directories are open to the group too.
+//! A chmod or chown that takes a directory from the group changes `all` to `new`.
+//! The value `off` ends this.
 
 use super::AccessControl;
 use crate::error::{Error, Kind, Result};

@@ -3,24 +3,17 @@
 //! A directory's times are not written at each change, since every create would then cost a second write to
 //! the disk.
 //!
-//! # Length, owner, mode and times (docs/reference/files.md)
+//! If the caller is writing a staged value under the name that it gives, a change applies to that value. A change of the
+//! mode, the owner or the ACL applies to the old value too, because other processes still use it. A concurrent overwrite
+//! never undoes a change of the mode, the owner or the extended attributes.
 //!
-//! Opening a value for an in-place edit and writing nothing changes only `st_ctime`. An open with
-//! O_RDONLY|O_TRUNC empties the value in place.
+//! # Times (docs/reference/files.md)
 //!
-//! truncate, utimens, chmod, chown and setxattr take effect immediately. If the calling process is writing a
-//! staged value under the name that it gives, these calls apply to the staged value. A change of the mode,
-//! the owner or the ACL then applies to the old value too, because other processes still use the old value.
-//!
-//! An overwrite that runs at the same time never undoes a change of the mode, the owner or the extended
-//! attributes.
-//!
-//! - A directory's timestamps also change when a key in the directory is overwritten. After a crash of the
-//!   daemon, a directory is at least as new as its newest entry.
-//! - The daemon finishes a value just after close(2) has returned. That can move the value's `st_ctime` once
-//!   more, and for an overwrite also the times of its directory. It undoes no time that was set.
-//! - With passthrough, access times are updated according to the mount options of the store's filesystem.
-//! - The times of directories are kept in memory, and saved at a clean stop, except those of the mount's root.
+//! - A value's `st_ctime` can change at an open for writing, and once more just after the close.
+//! - With passthrough, access times follow the mount options of the store's filesystem.
+//! - An overwrite also changes the times of the key's directory.
+//! - The times of directories are saved only at a clean stop, and those of the mount's root never.
+//!   After a crash, a directory is at least as new as its newest entry.
 
 use std::sync::Arc;
 use std::time::Duration;

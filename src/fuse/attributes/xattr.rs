@@ -5,24 +5,15 @@
 //!
 //! # Extended attributes (docs/reference/files.md)
 //!
-//! [File semantics](../semantics.md#attributes) says what the attributes of fencefs mean.
+//! These rules apply to the [attributes of fencefs](../semantics.md#attributes), whose names begin with `user.fencefs`:
 //!
-//! - Only a process that is writing a file can set its `user.fencefs.epoch`. Others get EPERM.
-//! - Setting `user.fencefs.pin` to anything but 0 or 1 fails with EINVAL. It reads as 0 for a key that is
-//!   retained but has no permanent pin.
-//! - `user.fencefs.retain` takes a decimal number of seconds. Setting it to 0, or removing it, ends the
-//!   retention. Reading it fails with ENODATA if the key is not retained.
-//! - `user.fencefs.ttl` takes a decimal number of seconds. Reading it gives the number that was set, not the
-//!   time that is left.
-//! - [Checksums](operations.md#checksums) describes `user.fencefs.checksum`.
-//! - Setting any other `user.fencefs.*` attribute of a key fails with EPERM.
-//! - Other `user.*` attributes and POSIX ACLs are stored as on ext4. On the root of the mount and on a
-//!   tenant's directory they fail with EOPNOTSUPP.
-//! - Setting a `trusted.*` or `security.*` attribute fails with EOPNOTSUPP, and reading one fails with
-//!   ENODATA.
+//! - Only a process that is writing a file can set `epoch`, and others get EPERM.
+//! - `pin` reads as 0 for a key that is only retained.
+//! - Setting `retain` to 0, or removing it, ends the retention.
+//!   Reading it fails with ENODATA if the key is not retained.
+//! - `ttl` reads as the number that was set, not as the time that is left.
 //!
-//! If the store is on ext4, a key's name and all its attributes must fit together in one block of the
-//! filesystem. An attribute that does not fit fails with ENOSPC.
+//! On ext4, a key's name and all its attributes must fit into one block, or setting an attribute fails with ENOSPC.
 
 use std::ffi::OsStr;
 use std::sync::Arc;

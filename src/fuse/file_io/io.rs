@@ -1,28 +1,17 @@
 //! Input and output on an open file, where the kernel does not do it by itself: read, write, allocate, seek, copy.
 //!
+//! Without passthrough, reads of a file that is open for writing in place bypass the page cache (from Linux 6.6 on), so that
+//! they see the latest write. Of an unaligned O_DIRECT write under `--direct-io lenient`, only the partial blocks at either
+//! end go through the page cache.
+//!
 //! # Reads and writes (docs/reference/files.md)
 //!
-//! - fallocate can allocate space, punch holes and zero ranges, if the store's filesystem can. Its other
-//!   modes fail with EOPNOTSUPP, because FUSE does not pass them on.
-//! - If a new value is written with [O_DIRECT](../semantics.md#o_direct) under `--direct-io lenient`, the
-//!   daemon writes whole blocks directly to the disk, and writes the partial blocks at either end through the
-//!   page cache. The same applies when an existing value is opened with O_WRONLY.
-//! - O_DIRECT works with any alignment where the daemon does the reading or writing, for example with
-//!   `--passthrough off`.
-//!
-//! The kernel does not pass every call on to the file behind a passthrough descriptor:
-//!
-//! - O_DIRECT and O_APPEND stay as they were at the open, even if the program changes them with
-//!   `fcntl(F_SETFL)`.
-//! - `posix_fadvise` does not reach the value's file in the store, so POSIX_FADV_DONTNEED drops nothing from
-//!   the page cache.
-//!
-//! Two more rules apply on a mount without passthrough, where the daemon carries out all reads and writes:
-//!
-//! - While a file is open for writing in place, reads of that file bypass the page cache, so that they see
-//!   the latest write. This needs Linux 6.6.
-//! - If a shared memory map and write(2) change the same page at the same time, fencefs merges both changes.
-//!   It can do so for the 16,384 most recently used pages.
+//! - fallocate can allocate space, punch holes and zero ranges, and its other modes fail with EOPNOTSUPP.
+//! - O_DIRECT works with any alignment where the daemon copies the data, as with `--passthrough off`.
+//! - With passthrough, `fcntl(F_SETFL)` does not change O_DIRECT or O_APPEND, and `posix_fadvise` drops
+//!   nothing from the page cache.
+//! - Without passthrough, simultaneous changes of one page by a memory map and by write(2) are merged only for the 16,384
+//!   most recently used pages.
 
 use std::fs::File;
 use std::ops::{Deref, Range};

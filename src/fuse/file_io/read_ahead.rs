@@ -8,13 +8,12 @@
 //! No reader gets old bytes. Parts are begun and used only while nobody is writing the value, and only while its
 //! size and times are what they were before the part was read.
 //!
+//! While another tenant has used a file in the last 2 s, the daemon reads at most 8 MiB ahead for a tenant.
+//!
 //! # Reading ahead (docs/reference/files.md)
 //!
 //! Without passthrough, the kernel carries out a program's AIO or io_uring reads with O_DIRECT one after another.
-//! If a thread opens several files and loads one of them, the daemon therefore reads ahead the files of up to 8 MiB
-//! that the thread has opened after that one. Scattered asynchronous reads of one file do not overlap.
-//!
-//! While another tenant has used a file in the last 2 s, the daemon reads at most 8 MiB ahead for a tenant.
+//! So open a batch of files in one thread before you load the first, and the daemon reads those of up to 8 MiB ahead.
 
 use std::borrow::Cow;
 use std::ops::Range;

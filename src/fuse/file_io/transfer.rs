@@ -2,12 +2,9 @@
 //!
 //! Transfers with O_DIRECT, long reads and reads that miss the page cache run on the pool, in parallel.
 //!
-//! # The daemon's write buffers (docs/reference/files.md)
-//!
-//! The daemon copies a write that may wait for the disk or for room into a buffer. A write of less than 256 KiB takes
-//! its length and 4 KiB, and a longer one takes 2 MiB. While these buffers fill their
-//! [budget](../operators.md#a-large-store), the daemon reads further requests only as fast as writes end, so the calls
-//! of all tenants can be slower. If no write ends for a second, one write that may evict gets a buffer beyond the budget.
+//! A write that may wait for the disk or for room is copied into a buffer. A write of less than 256 KiB takes its length and
+//! 4 KiB, and a longer one takes 2 MiB. While these buffers fill their budget, the daemon reads further requests only as
+//! fast as writes end, so the calls of all tenants can be slower.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

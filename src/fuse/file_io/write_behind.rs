@@ -4,9 +4,8 @@
 //!
 //! # Long direct writes (docs/reference/files.md)
 //!
-//! Without passthrough, an O_DIRECT write of about 1 MiB or more to a new value can return before the disk has its
-//! last MiB. If the disk then fails, the value is never published, and its next write, fsync, close or link reports
-//! the error. A read waits for such a write only if their ranges overlap.
+//! Without passthrough, a long O_DIRECT write to a new value can return before the disk has it.
+//! If the disk then fails, the value is not published, and the next write, fsync, close or link reports the error.
 
 use std::ops::Range;
 

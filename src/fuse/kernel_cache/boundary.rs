@@ -1,34 +1,25 @@
 //! Has the kernel forget the names in a removal's scope, before the removal is reported as accepted.
 //!
+//! A removal waits a second for the kernel to drop the names that are in use, or 50 ms if a waiting call may hold their
+//! directory's lock. It waits for them again after it has let the waiting calls through, and only then is complete.
+//!
 //! # The kernel's cache (docs/reference/removals.md)
 //!
-//! The wait for the kernel's cache before a removal is [accepted](../removals.md#guarantees) grows with the
-//! number of keys, except for a global removal on Linux 6.16 or later.
-//!
-//! A removal waits a second for the kernel to drop the names that are in use, such as those of open files. It
-//! goes on after 50 ms if a [waiting call may hold their directory's lock](#calls-that-wait-for-a-removal).
-//! stat(2) and readlink(2) may then still find those names, but no open succeeds. The host waits for them
-//! again after it has let the waiting calls through, and only then reports the removal as complete.
-//!
-//! Before Linux 6.18, getcwd(3) in a tenant's directory can fail after a removal, until some process looks up
-//! the directory's path again.
+//! Between a removal's [acceptance](../removals.md#guarantees) and its completion, stat(2) and readlink(2) may still find a
+//! name that is in use, but no open succeeds.
+//! Before Linux 6.18, getcwd(3) in a tenant's directory can fail after a removal, until some process
+//! looks its path up again.
 //!
 //! # Descriptors from before a removal (docs/reference/removals.md)
 //!
-//! Descriptors that were opened before a removal behave as follows, both during the removal and after it:
-//!
-//! - For a file that is open only for reading, mmap and fstat keep working, as read does.
-//! - A file that is open for both reading and writing is *revoked* before the removal is complete. All calls on its
-//!   descriptors then fail with EIO. This misses a file from before a crash if the daemon
-//!   [cannot revoke it](operations.md#files-that-stay-open), or if the removal was pending at the daemon's start.
-//! - A writer's ftruncate and fallocate fail with ESTALE and discard its new value, as close and fsync do.
-//! - write fails with ESTALE. With passthrough it succeeds, but the data goes to a file that has been
-//!   unlinked.
-//! - fchmod, fchown, futimens and fsetxattr fail with ESTALE.
-//! - A lookup or a create in a removed directory fails with ENOENT. If the tenant
-//!   [keeps its directories](../removals.md#keeping-directories), both work again once the removal has ended.
-//! - stat of a removed directory fails with ENOENT during the removal. Afterwards it shows an empty directory
-//!   with a link count of 0, as on ext4.
+//! - A file that is open only for reading keeps working.
+//! - On a file that is open for both reading and writing, all calls fail with EIO once the removal is complete.
+//!   This misses a file from before a crash if the daemon [cannot revoke it](operations.md#files-that-stay-open), or if the
+//!   removal was pending at the daemon's start.
+//! - Other changes through a descriptor fail with ESTALE, as do fsync and a writer's close.
+//!   With passthrough, a write succeeds, but its data is lost.
+//! - A lookup or a create in a removed directory fails with ENOENT.
+//!   If the tenant [keeps its directories](../removals.md#keeping-directories), both work again after the removal.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;

@@ -4,16 +4,14 @@
 //! Invalidating one takes its directory's lock, and falls behind programs that only look names up. So the daemon counts the
 //! entries, and has the kernel drop all unused ones at once, which takes no such lock.
 //!
+//! The name of a failed put counts too, and so does each name that was used in `by-key`. These take about 1,300 bytes. After
+//! a drop, the next use of each name costs a request, and without passthrough the cached values are read again.
+//!
 //! # Cached misses (docs/reference/capacity.md)
 //!
 //! The kernel remembers each name that a program has missed or deleted, in about 400 bytes of that program's cgroup.
-//! The name of a put that has failed counts too, and so does each name that was used in `by-key`. These take about 1,300 bytes.
-//! When there are more such names than the store has keys, and more than about 8,000, the daemon has the kernel drop
-//! every name of the mount that no program is using, at most four times a second.
-//! The next use of each name then costs one request.
-//! Without passthrough, the values that were in the mount's page cache are read again.
-//!
-//! This needs root, and the mount must be visible at the daemon's mountpoint.
+//! The daemon bounds their number by that of the store's keys, or by about 8,000 if that is more.
+//! For that it must run as root and see the mount at its own mountpoint.
 //! Otherwise only a shortage of memory frees the names.
 
 use std::hash::{BuildHasher, Hash};

@@ -2,15 +2,10 @@
 //!
 //! # Names and directories (docs/reference/files.md)
 //!
-//! - rmdir of the tenant `default` fails with EPERM, and mkdir of an invalid tenant's name fails with EINVAL.
-//! - Creating a file in the root fails with EPERM, and renaming a file into the root fails with EXDEV.
-//! - If the store is on ext4 with 1 KiB blocks, a key can be about 930 bytes long. With 2 KiB blocks the
-//!   limit is about 1,950 bytes.
+//! - On ext4 with blocks of 1 KiB, a key can have about 930 bytes, and with 2 KiB about 1,950.
 //! - `stat -f -c %l DIR` prints the length of the longest name that can be created in DIR.
-//! - A change of `.fencefs` or its entries fails with EPERM, except in `by-key`.
-//!
-//! rmdir fails with ENOTEMPTY if the directory has entries, or if a key is being created in it, even though
-//! listings do not show that key yet.
+//! - In the mount's root, creating a file fails with EPERM, a rename of a file fails with EXDEV, and mkdir of an invalid
+//!   tenant's name fails with EINVAL.
 
 use super::DirectoryEditor;
 use crate::error::{Error, Kind, Result};

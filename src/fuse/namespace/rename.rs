@@ -1,45 +1,26 @@
 //! Serves RENAME. Values that are being written under a name move with it, and are discarded when it is replaced.
 //!
-//! # Renaming a file (docs/reference/files.md)
+//! A file's rename stores both keys in an extended attribute of its record, and copies the value if they do not
+//! fit. A directory's rename first counts the entries below it, while the tenant's operations wait, and then moves
+//! the records in the background. Until that is done, another directory rename in the tenant waits, and so does a
+//! create under the old name.
 //!
-//! Renaming a file to a longer key can take one more block of the disk, so a rename can cause evictions.
+//! # Renames (docs/reference/files.md)
 //!
-//! - If another process is overwriting the key during the rename, that process's new value follows the key to
-//!   its new name.
-//! - `RENAME_EXCHANGE` works for directories and for published values. It fails with EINVAL for a value that
-//!   is not published yet.
-//! - Flags of renameat2(2) other than `RENAME_EXCHANGE` and `RENAME_NOREPLACE` fail with EINVAL.
+//! - If another process is overwriting a key during its rename, the new value follows the key to its new name.
+//! - `RENAME_EXCHANGE` of an unpublished value fails with EINVAL, and so does `RENAME_WHITEOUT`.
+//! - fencefs copies a value whose old and new key together exceed about 3,800 bytes, or whose attributes
+//!   leave no room for both.
+//!   That rename fails with EBUSY while the file is open for writing, and `RENAME_EXCHANGE` fails with ENAMETOOLONG.
+//!   Later edits in place fail with EBUSY while a reader has the old copy open.
 //!
-//! During a rename, fencefs stores both the old and the new key in an extended attribute of the value's file
-//! in the store. If the two keys together exceed about 3,800 bytes, or that file has no room left for
-//! attributes, fencefs copies the value instead. A rename that needs a copy has these limits:
+//! A directory's rename is atomic, also at a crash.
+//! It fails with these errors:
 //!
-//! - The rename fails with EBUSY while the file is open for writing.
-//! - After the rename, an in-place edit fails with EBUSY for as long as a reader still has the old copy open.
-//! - `RENAME_EXCHANGE` of two keys that are this long fails with ENAMETOOLONG.
-//!
-//! # Renaming a directory (docs/reference/files.md)
-//!
-//! A renamed directory takes along even the files that are open, still being written, or being evicted. It
-//! may replace an empty directory. After a crash, the directory is either completely renamed or not renamed
-//! at all.
-//!
-//! A directory's rename has two phases:
-//!
-//! 1. fencefs counts the entries below the directory. Meanwhile, operations on the keys of that tenant wait.
-//!    If the directory moves to another parent, all other renames from one directory to another wait too.
-//! 2. fencefs moves the values' files within the store, in the background. Until that is done, another
-//!    directory rename in the same tenant waits. Creating an entry under the directory's old name waits too.
-//!    After `RENAME_EXCHANGE`, creating an entry under either name waits.
-//!
-//! In these cases a directory rename fails and changes nothing:
-//!
-//! - ENOTDIR: The new name is a key that is being written.
 //! - ENAMETOOLONG: A key below the directory would become too long.
-//! - EDQUOT: The new path is longer, and a tenant that never evicts has too little quota left for the longer
-//!   keys.
-//! - EXDEV: A key that has [no usable path](#keys-by-name) is below the old name or the new name.
-//! - EXDEV: The directory's old and new path together exceed about 3,800 bytes.
+//! - EDQUOT: A tenant that never evicts has too little quota left for the longer keys.
+//! - EXDEV: The two paths together exceed about 3,800 bytes, or a key with
+//!   [no usable path](#keys-by-name) is below one of them.
 
 use std::sync::Arc;
 

@@ -2,12 +2,10 @@
 //!
 //! # What df shows (docs/reference/capacity.md)
 //!
-//! As available space, `df` shows the unused part of the quota, but never more than the disk's free space
-//! plus the data that can be evicted.
-//!
-//! `df` shows a tenant's own figures in two cases: on a mount of only that tenant (`mount --tenant`), and for
-//! a tenant that has a quota. For any other tenant, and to a user who may not enter it, `df` shows
-//! the figures of the whole store.
+//! As available space, `df` shows the unused quota, but never more than the disk's free space plus the
+//! data that can be evicted.
+//! A mount with `--tenant` shows that tenant's figures.
+//! A user who may not enter a tenant gets those of the whole store.
 
 use fuser::{INodeNo, ReplyStatfs};
 

@@ -2,20 +2,21 @@
 //!
 //! # Memory that cannot be pinned (docs/reference/files.md)
 //!
-//! Some drivers give a program host memory that the kernel cannot pin. A transfer with O_DIRECT from or to such
-//! memory fails with EFAULT, as on ext4. The usual put and get without O_DIRECT take any memory: a put that creates a
-//! named file with O_WRONLY, and a get of a value that nobody writes.
+//! Some drivers give a program host memory that the kernel cannot pin, and O_DIRECT with such memory fails
+//! with EFAULT, as on ext4.
+//! The usual put and get without O_DIRECT take any memory: a put that creates a named file with O_WRONLY, and a get of a
+//! value that nobody writes.
+//! These calls can fail with EFAULT even without O_DIRECT:
 //!
-//! A call without O_DIRECT needs memory that can be pinned if it bypasses both passthrough and the page cache:
-//!
-//! - On any mount, if the descriptor overwrites a value through the old value's inode. That can happen with O_TRUNC if
-//!   the old value is tiny or still being written, if the daemon cannot see the writer's process, or through
-//!   `/proc/self/fd`. Other descriptors of such an inode, and those of a discarded value, can be affected too.
-//! - With passthrough, for a writer with O_SYNC or O_DSYNC, in a tenant that never evicts, or on a nearly full disk.
-//!   The same holds for an edit of a key with a pin or a checksum, and after an open with O_DIRECT under `--direct-io lenient`.
-//! - Without passthrough or with checksums, from Linux 6.6 on: for a writer with O_RDWR, O_APPEND or O_TMPFILE, an
-//!   edit in place, and a reader of a file that is empty, unlinked or being written. With `--uncached-writes`, this holds
-//!   for every writer.
+//! - On any mount: calls on a discarded value, or on an overwrite that
+//!   [shares the old inode](writing.md#two-values-on-one-inode).
+//!   An overwrite also does so through `/proc/self/fd`, or if the daemon cannot see the writer's process.
+//! - With passthrough: writes with O_SYNC or O_DSYNC, in a tenant that never evicts, or on a nearly full disk.
+//!   The same holds for an edit of a key with a pin or a checksum, and after an open with O_DIRECT under
+//!   `--direct-io lenient`.
+//! - Without passthrough or with checksums, from Linux 6.6 on: writes with O_RDWR, O_APPEND or O_TMPFILE, edits in place,
+//!   and reads of a file that is empty, unlinked or being written.
+//!   With `--uncached-writes`, this holds for every write.
 
 use std::fs::File;
 use std::sync::Arc;

@@ -4,23 +4,15 @@
 //! by name. So a caller that may have such a descriptor gets ESTALE. If the kernel's retry arrives without a LOOKUP, the
 //! open came through a descriptor.
 //!
+//! A stat or access at the instant in which another process creates the key can find the file,
+//! although an open still misses.
+//!
 //! # Opening and reopening (docs/reference/files.md)
 //!
-//! - Opening /dev/fd/N or /proc/self/fd/N gives the file that descriptor N was opened on, even if the key has
-//!   a new value by then.
-//! - If a writer's descriptor is reopened for writing, as in `echo x > /dev/stdout`, the new descriptor
-//!   writes to the same value. O_TRUNC then empties that value in place.
-//! - Reopening an O_PATH descriptor gives the key's current value. If the caller is a child of a process that
-//!   is writing the key, it can get the value that is still being written.
-//! - If a process calls stat or access at the very instant in which another process creates the key, the call
-//!   can find the file although it is not yet visible. An open of the file then fails with ENOENT.
-//!
-//! # The limit on open files (docs/reference/files.md)
-//!
-//! The daemon can use file descriptors up to its hard limit (RLIMIT_NOFILE). It refuses opens with EMFILE
-//! before it reaches that limit, so that closes still succeed. It also keeps a single client from taking all
-//! descriptors. A process gets EMFILE if it has more than 7 times as many files open as the daemon has
-//! descriptors left. A user gets EMFILE if that user's processes together have more than 15 times as many.
+//! - Reopening an O_PATH descriptor gives the key's current value.
+//!   A child of the key's writer can get the value that is still being written.
+//! - Opens fail with EMFILE shortly before the daemon reaches its hard limit on open files (RLIMIT_NOFILE).
+//!   One process can take about 7/8 of the descriptors that the others leave, and one user 15/16.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

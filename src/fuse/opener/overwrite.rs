@@ -27,10 +27,11 @@
 //!
 //! # Two values on one inode (docs/reference/writing.md)
 //!
-//! The writers of a file that may be a lock share one inode, for which the kernel keeps one length. That is so if the key is
-//! locked, or if its value and those being written have at most 512 bytes at the open. Until their last close, stat, sendfile,
-//! `copy_file_range` and memory maps can use another value's length or pages. An open for reading can wait for 1 s, and
-//! a writer's ftruncate, fallocate or close can fail with EBUSY. read(2) always returns the right bytes.
+//! The writers of a file that may be a lock share one inode, for which the kernel keeps one length.
+//! That is so if the key is locked, or if its value and those being written have at most 512 bytes at the open.
+//! Until their last close, stat, sendfile, `copy_file_range` and memory maps can use another value's length or pages.
+//! An open for reading can wait for 1 s, and a writer's ftruncate, fallocate or close can fail with EBUSY.
+//! read(2) always returns the right bytes.
 //!
 //! To avoid all this, write a temporary file and rename it.
 //!

@@ -4,17 +4,14 @@
 //! may be unpublished or long gone by then. An error would deny the call that caused the event, and some scanners exit at
 //! it. So an open that would fail is granted if it is a scanner's. Only root can be such a scanner.
 //!
+//! The daemon recognises a scanner by the system call that it is in.
+//!
 //! # Virus scanners (docs/reference/operations.md)
 //!
-//! On-access scanners that use fanotify(7), such as ClamAV's `clamonacc`, may watch the mount.
-//! If the scanner must approve each file access, every write waits for it.
-//!
-//! - The daemon recognises a scanner by the system call that the scanner is in.
-//!   For that, the daemon must run as root and see the host's processes.
-//! - A scanner gets a descriptor for each file that fanotify reports to it, even for a file that is still
-//!   being written.
-//!   Programs that open a file by its name still never read a half-written file.
-//! - If the file is already gone when the scanner gets its descriptor, reads from that descriptor fail.
+//! On-access scanners that use fanotify(7), such as ClamAV's `clamonacc`, may watch the mount if the daemon runs as root and
+//! sees the host's processes.
+//! Unlike other programs, a scanner can read a file that is still being written.
+//! If it must approve each access, every write waits for it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

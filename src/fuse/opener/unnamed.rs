@@ -2,23 +2,16 @@
 //!
 //! # Unnamed files (docs/reference/writing.md)
 //!
-//! If the link of a [file that was opened with O_TMPFILE](../semantics.md#unnamed-files) fails with an error
-//! of a close, such as ENOSPC, fencefs discards the value. These errors only refuse the link, and leave the
-//! file as it is:
+//! If the link of an [unnamed file](../semantics.md#unnamed-files) fails with an error of a close, such as ENOSPC or
+//! ESTALE, the value is lost.
+//! These errors leave the file as it is:
 //!
 //! - EEXIST: The key exists, or somebody is writing it.
 //! - EXDEV: The new name is in another tenant.
-//! - EPERM: The new name is in the directory `by-key`.
-//! - EPERM or EXDEV: The file has been linked before, or its only remaining descriptors were opened with
-//!   O_PATH.
-//! - ENOENT: The file was opened with O_EXCL, which forbids a link.
+//! - EPERM or EXDEV: The new name is in `by-key`, the file has been linked before, or only descriptors with O_PATH remain.
 //!
-//! These rules apply too:
-//!
-//! - After the link, writes through the descriptor edit the published value in place. Closing the descriptor
-//!   reports no error, so call fsync to check those writes.
-//! - The link fails with ESTALE if the tenant was cleared, or the daemon crashed, since the file was opened.
-//! - O_TMPFILE fails with EOPNOTSUPP before Linux 6.1, in the root of the mount, and in `.fencefs`.
+//! After the link, writes edit the published value in place, and the close reports no error, so check them with fsync.
+//! O_TMPFILE fails with EOPNOTSUPP in the root of the mount and in `.fencefs`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,31 +1,27 @@
 //! Refuses the rename of a temporary file that is written in several opens, if fencefs has dropped an earlier part.
 //!
+//! The mount lists each file with `.tmp` in its name until a program renames or unlinks it. The list has only digests of
+//! paths, and these follow the rename of a directory. It lasts until the host restarts, also through an unmount. If a crash
+//! interrupts a directory's rename, its puts count under both paths, so one sound put may be refused. An unlisted file is
+//! refused if it is opened or renamed in the ten minutes after a crash.
+//!
+//! The list holds 65,536 files, or fewer if they are more than 14 directories deep. Only the tenant that has most of them
+//! loses any. Once the list is half full, it forgets that tenant's files which nobody has opened or closed for ten minutes.
+//! If it overflows nevertheless, then for ten minutes every name of that tenant counts as listed.
+//!
 //! # A put in several opens (docs/reference/writing.md)
 //!
-//! In an atomic tenant, the mount lists each file with `.tmp` in its name until a program renames or unlinks it.
-//! The rename fails if the list cannot vouch for all that was written to the file, which is so in these cases:
+//! In an atomic tenant, the rename of a file with `.tmp` in its name fails with ENOENT if an earlier part
+//! of the file may be lost.
+//! That can follow a removal, a crash, a stand-in, an eviction, an expiry or a failed close.
+//! Write the put again, and begin with O_TRUNC, which discards the earlier parts.
 //!
-//! - The file was created while its name was still listed. A removal, a crash, a stand-in, an eviction or an expiry
-//!   has then taken the earlier file.
-//! - An open of the file for writing has ended with a failed close, or with its daemon.
-//! - The file is not listed, and the daemon started after a crash less than ten minutes ago. That also counts if
-//!   it was so when a writer opened the file.
-//!
-//! A writer that opens the file with O_TRUNC discards the earlier parts itself, and begins a new put.
-//!
-//! A refused rename fails with ENOENT and deletes the temporary file, so the next put under that name succeeds.
-//! The file stays if it is not listed or is pinned, or if its tenant never evicts. A program can then read, copy or
-//! unlink it.
-//!
-//! The list has only digests of paths, and these follow the rename of a directory. It lasts until the host restarts,
-//! also through an unmount. A crash that ends the mount loses the list's changes since the last removal, for at most two
-//! seconds. A writer that outlives such a crash must therefore start its put anew. If a crash interrupts a directory's
-//! rename, its puts count under both paths, so one sound put may be refused.
-//!
-//! The list holds 65,536 files, or fewer if they are more than 14 directories deep. Only the tenant that has most of
-//! them loses any, so each tenant can rely on an equal share. Once the list is half full, it forgets that tenant's
-//! files which nobody has opened or closed for ten minutes. If it overflows nevertheless, then for ten minutes every
-//! name of that tenant counts as listed.
+//! - The refused file is normally deleted.
+//!   It may stay if it is pinned, if its tenant never evicts, or soon after a crash.
+//! - A writer that outlives a crash which ended the mount must start its put anew, since fencefs may not notice that loss.
+//! - fencefs keeps a list of up to 65,536 unfinished puts.
+//!   Once that is half full, fencefs can forget a put that has paused for ten minutes, and once it is
+//!   full, refuse a sound one.
 
 use super::ValuePublisher;
 use crate::at_once::require_blocking_allowed;

@@ -6,11 +6,9 @@
 //! An unpublished new file is listed for the processes that can find it by name. So while a directory has such files,
 //! listings differ between processes, and the kernel must cache none.
 //!
-//! # Listings (docs/reference/files.md)
-//!
-//! A key that is deleted and stored again during a listing is shown at most once. It can be shown twice if more
-//! than 16,384 entries of listed directories were deleted or overwritten in between, or if a new daemon has taken
-//! over. So can a name that is renamed and then created again.
+//! A key that is deleted and stored again during a listing is shown at most once. It can be shown twice if more than 16,384
+//! entries of listed directories were deleted or overwritten in between, or if a new daemon has taken over. So can a name
+//! that is renamed and then created again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,20 +5,13 @@
 //! the path has no directory (a bare name, on a mount whose permissions the kernel does not check), the walk sends no such
 //! request, and the call waits with the lock. A CREATE waits for a hand-over in the same way.
 //!
+//! A call also waits with the lock soon after a hand-over, and in an overwrite whose open a removal has overtaken.
+//!
 //! # Calls that wait for a removal (docs/reference/removals.md)
 //!
-//! A call that [waits for a removal](../removals.md#during-a-removal) normally does not delay other calls.
-//! But the waiting call holds the kernel's lock on its directory if both of these conditions are true:
-//!
-//! - The mount was made by root with `--no-allow-other`, or it was recently handed over to a new daemon.
-//! - The name that the call changes is directly in the caller's working directory, at the top of a
-//!   `mount --tenant`, or at the top of a bind mount.
-//!
-//! An overwrite whose open the removal has overtaken holds that lock too.
-//!
-//! Lookups in that directory then wait too. If the waiting call times out, further changes in that directory
-//! do not wait for the removal, but fail with EBUSY at once. This lasts for another period of `--fence-wait`,
-//! so that the calls that queued behind the lock do not each wait in turn.
+//! A call that [waits for a removal](../removals.md#during-a-removal) normally delays no other call, but it can hold up the
+//! lookups in its directory.
+//! If such a call times out, further changes there fail with EBUSY at once, for another period of `--fence-wait`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

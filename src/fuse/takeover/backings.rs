@@ -1,13 +1,8 @@
 //! Registers files for passthrough, and releases those that earlier daemons have left, which would keep their blocks.
 //!
-//! # Passthrough files of earlier daemons (docs/reference/operations.md)
-//!
-//! A new daemon that uses passthrough releases the files that were open with passthrough under the last one, and tries no others.
-//! It keeps those whose key still has that value, until their programs have closed them.
-//!
-//! If the last daemon had too many of them to note them all, its successor tries one number for each open that the mount has served.
-//! It tries the latest first, and about 600,000 in a second.
-//! It does so in the background, and a later daemon goes on where it has stopped.
+//! A file whose key still has that value stays registered until its programs have closed it. If the last daemon had too many
+//! files to note them all, its successor tries one ID for each open that the mount has served, the latest first. It does so
+//! in the background, at about 600,000 a second, and a later daemon goes on where it has stopped.
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};

@@ -16,14 +16,8 @@
 //!
 //! # After a daemon's death (docs/reference/operations.md)
 //!
-//! - Without a supervisor, no call hangs.
-//!   The dead mount stays in place until the new mount answers.
-//! - With a supervisor, a new request waits for the next daemon, unless the kernel can answer it from its
-//!   cache.
-//! - With passthrough, the writer of an unpublished value can still read what it wrote, if its descriptor is
-//!   also open for reading.
-//! - An open directory does not survive if it has been removed, or if a rename with `RENAME_EXCHANGE` was
-//!   swapping it at that moment.
+//! An open directory does not survive the daemon's death if it has been removed, or if `RENAME_EXCHANGE` was
+//! swapping it at that moment.
 
 mod backing_notes;
 pub(super) mod backings;

@@ -5,15 +5,12 @@
 //!
 //! # Waiting for a removal (docs/reference/control-file.md)
 //!
-//! These rules apply to a [`remove-all` with `wait`](../control-file.md#waiting-for-a-removal):
-//!
-//! - The wait holds up nobody else, except programs that share the writer's open file, or that share a bind
-//!   mount of only the control file.
-//! - The later lines of the same write run after the removal is complete.
-//! - A line with `wait` must have its newline in the same write. Otherwise the write fails with EINVAL.
-//! - The time limit and signals take effect only once the request has been accepted.
-//! - A daemon outside the host's PID namespace cannot see the writer's signals, so not even SIGKILL ends the
-//!   wait early.
+//! - A [line with `wait`](../control-file.md#waiting-for-a-removal) needs its newline in the same write,
+//!   or it fails with EINVAL.
+//! - The wait holds up the later lines of that write, and programs that share the open file or a bind mount of
+//!   only the control file.
+//! - The time limit and signals take effect only once the request is accepted.
+//!   If the daemon is outside the host's PID namespace, not even SIGKILL ends the wait.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -3,27 +3,18 @@
 //! While the file has a reader, the store queues its events without waiting, and a thread copies each to the readers who
 //! may list its key. A read that finds nothing is parked. It polls its caller for signals, since FUSE interrupts are off.
 //!
+//! If a key's directory is removed before its event is sent, its ACL is unknown, and the event may reach only the
+//! directory's owner and root.
+//!
 //! # The event feed (docs/reference/control-file.md)
 //!
-//! In [`.fencefs/events`](../control-file.md#events), an event for a key goes only to readers who could see
-//! that key in a directory listing. The reader needs read permission on the key's directory, and search
-//! permission on the directories above it. The daemon checks this with the credentials that the reader had
-//! when it opened the feed. If the directory is removed before the event is sent, its ACL is unknown, and the
-//! event may reach only the directory's owner and root.
-//!
-//! - A read returns only whole lines. The exception is a buffer that is too short for the next line, which
-//!   gets the first part of that line.
-//! - If there is no event, a read blocks. With O_NONBLOCK it fails with EAGAIN instead.
-//! - A signal interrupts a blocked read within 250 ms. A daemon in its own PID namespace cannot see the
-//!   reader's signals, so it makes a blocked read fail with EINTR every 250 ms.
-//! - A slow reader never slows the store down. The daemon keeps up to 1 MiB of unread lines for each reader,
-//!   and beyond that it drops the oldest lines.
-//! - Each user can have [64 feeds](#open-files-in-fencefs) open at once. A further open fails with EBUSY.
-//! - An open feed would keep the mount from being unmounted. So `fencefs umount` makes the feed's readers get
-//!   end of file.
-//!
-//! When a new daemon takes over the mount, events may be lost, so `fencefs events` prints a warning and
-//! continues.
+//! - An [event](../control-file.md#events) for a key goes only to readers who could list that key, by their
+//!   credentials at the open.
+//! - A read returns whole lines, unless its buffer is too short for the next one.
+//! - Without an event, a read blocks, or fails with EAGAIN under O_NONBLOCK.
+//!   If the daemon has its own PID namespace, it fails with EINTR every 250 ms.
+//! - A reader with more than 1 MiB of unread lines loses the oldest, and events may be lost when a new daemon takes over.
+//! - `fencefs umount` gives the readers end of file.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};

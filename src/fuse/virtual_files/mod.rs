@@ -4,17 +4,13 @@
 //!
 //! # The files in .fencefs (docs/reference/control-file.md)
 //!
-//! In a mount that shows a single tenant (`mount --tenant`), the `.fencefs/` at the root is that tenant's. In
-//! a tenant's `.fencefs`, a command that names another tenant or has `scope=global` fails with EACCES. Its
-//! requests and events are only those that cover the tenant, and it has no file `fleet`. The file `requests`
-//! has the newest request last. Only a tenant's `.fencefs` has `by-key`. Outside a fleet, the file `fleet` is
-//! empty.
-//!
-//! sendfile(2), splice(2) and copy_file_range(2) fail with EINVAL on `control`, `status`, `metrics`,
-//! `requests`, `fleet` and `events`. The size that stat(2) reports may not be the length of their content.
-//!
-//! On a read-only mount or volume, the control file cannot be opened for writing, so it takes no command. That
-//! includes `prefetch`, although it changes no data.
+//! - A tenant's `.fencefs`, which is the only one on a mount with `--tenant`, shows only the requests and events that cover
+//!   the tenant, and has no file `fleet`.
+//!   A command for another tenant or with `scope=global` fails there with EACCES.
+//! - The file `requests` has the newest request last, and `fleet` is empty outside a fleet.
+//! - sendfile(2), splice(2) and copy_file_range(2) fail with EINVAL, and the size from stat(2) may not
+//!   be that of the content.
+//! - On a read-only mount or volume, the control file takes no command, not even `prefetch`.
 
 mod commands;
 mod feed;

@@ -1,12 +1,13 @@
 //! Bounds the memory that the daemon keeps for each user's open files in `.fencefs`.
 //!
+//! The bound applies once to the root's `.fencefs`, and once to those of all tenants together. Event feeds have the same
+//! bound apart from the other files, and count as 1 MiB each. A few files always work, so that a pod cannot lock out
+//! other pods with its user ID.
+//!
 //! # Open files in .fencefs (docs/reference/control-file.md)
 //!
-//! The daemon keeps up to 64 MiB of unread text for each user in the root's `.fencefs`, and as much in those of all
-//! tenants together. Each open file counts as at least 16 KiB. Beyond that, this user's opens and commands fail with
-//! EBUSY until the user closes some files. Open event feeds have the same limits apart from that, and count as 1 MiB each.
-//!
-//! Four open files in each `.fencefs` always work, so that a pod cannot lock out other pods with its user ID.
+//! A user with 64 open event feeds, 4,096 other open files or 64 MiB of unread text gets EBUSY until it closes some.
+//! Four open files in each `.fencefs` always work.
 
 use crate::error::{Error, Kind, Result};
 

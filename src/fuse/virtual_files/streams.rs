@@ -10,33 +10,21 @@
 //!
 //! # Lines and replies (docs/reference/control-file.md)
 //!
-//! A line that is written to the control file must be UTF-8 without control characters, and may have at most
-//! 4,096 bytes. The daemon skips blank lines and lines that begin with `#`. Any other line that is not a
-//! valid command fails with EINVAL.
+//! A line must be UTF-8 without control characters, of at most 4,096 bytes.
+//! Blank lines and lines that begin with `#` are skipped, and any other invalid line fails with EINVAL.
 //!
-//! - If one write(2) has several lines, the daemon runs them in order and stops at the first that fails.
-//!   write(2) then returns that command's errno.
-//! - bash's `echo` and `printf` make a separate write(2) for each line, so the later lines still run after
-//!   one has failed. `cat lines > control` sends all lines in one write, and so stops at the first failure.
-//! - Opening the control file with O_TRUNC, or truncating it, has no effect.
-//! - While a program has the control file open for writing, the kernel sees another file at its path. A lock
-//!   on the file then excludes nobody, and a mount on top of it drops off, as at a reload. Lock or cover the
-//!   directory `.fencefs` instead.
-//! - A fresh open by a user who has written nothing reads a reply with the error ENODATA. The daemon keeps the latest
-//!   replies for the 1,024 most recent combinations of user and control file.
-//! - A user never sees the replies to another user's commands.
-//! - If the daemon still owes the reply that reports a removal's result, a read blocks. It fails with EINTR
-//!   after each second, so that the reading program can be stopped. Repeat the read to keep waiting. With
-//!   O_NONBLOCK, the read fails with EAGAIN instead of blocking.
-//! - If all replies have been read and the daemon owes no more, a read returns end of file.
-//! - poll(2) reports the file as readable while a reply is waiting to be read.
-//! - The daemon drops unread replies once they add up to more than 128 KiB.
-//!
-//! A line without a newline runs when its writer reads or polls the file, or when the process that opened the
-//! file closes it. If such a line fails, the read(2) or close(2) that made it run returns the error, but a
-//! poll(2) does not. A line that is still left runs after the file's last close, which cannot return its
-//! error. If a signal kills the writer before the line is whole, the daemon drops the line without running
-//! it. The daemon logs a warning if a close runs a line that fails.
+//! - The lines of one write(2) run in order, until one fails and gives the write its errno.
+//!   bash's `echo` and `printf` write each line separately, so use `cat lines > control` to stop at a failure.
+//! - A line without a newline runs when its writer reads, polls or closes the file, and poll(2) does not return its error.
+//!   It is dropped if a signal kills the writer first.
+//! - A user sees only the replies to that user's commands, and a reply with ENODATA if there are none.
+//! - While the result of a removal is outstanding, a read blocks and fails with EINTR after each second, so repeat it.
+//!   With O_NONBLOCK it fails with EAGAIN, and poll(2) tells when a reply waits.
+//!   After the last reply, a read returns end of file.
+//! - Unread replies are dropped beyond 128 KiB.
+//! - While a program has the control file open for writing, a lock on the file excludes nobody, and a mount
+//!   on top of it drops off.
+//!   Lock or cover the directory `.fencefs` instead.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;

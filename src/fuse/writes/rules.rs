@@ -17,48 +17,35 @@
 //!
 //! A process that can see the file can also unlink it. A process that can read the file can also rename it.
 //!
-//! # Several writers of one key (docs/reference/writing.md)
+//! # Several writers of one key
 //!
-//! An open without O_TRUNC shares a value that its own process is writing. In another process it does so only for
-//! a new key, and only with O_CREAT.
-//!
-//! If a writer opens a key with O_TRUNC and closes it without writing, the empty value replaces only the
-//! value that the key had at the open, as on ext4.
-//!
-//! Separate staged values of one key differ only in their content. The first writer is their owner, and a rename
-//! applies to all of them.
+//! An open without O_TRUNC shares a value that its own process is writing. In another process it does so only for a new key,
+//! and only with O_CREAT. The separate staged values of one key differ only in their content. The first writer is their
+//! owner, and a rename applies to all of them.
 //!
 //! # Pool files (docs/reference/writing.md)
 //!
-//! Some engines keep their whole cache in one large file, called a *pool*. fencefs takes a new file for a
-//! pool if the file is open for both reading and writing, and ftruncate or fallocate has given it a length of
-//! 1 MiB or more. Like any new file, a pool is hidden from other processes until it is closed or synced.
-//!
-//! An engine that replaces a running engine first unlinks the pool's name, and then creates the file with
-//! O_CREAT|O_EXCL. The unlink fails with ENOENT, because the old pool is hidden. But fencefs notes the
-//! attempt, and lets the next create succeed with a separate file.
-//!
-//! The daemon needs permission to trace the calling process in order to notice that unlink. On Ubuntu, a
-//! daemon that does not run as root lacks this permission. Such a daemon lets the exclusive create of a
-//! pool's name succeed even if no unlink came first.
+//! A *pool* is a new file that is open for reading and writing, and to which ftruncate or fallocate
+//! has given at least 1 MiB.
+//! Like any new file, it is hidden from other processes until it is closed or synced.
+//! So an engine that replaces a running one gets ENOENT when it unlinks the pool.
+//! Its next create with O_EXCL still succeeds, and gives it a separate file.
+//! If the daemon may not trace the engine, as without root on Ubuntu, that create succeeds even without the unlink.
 //!
 //! # Clients outside the daemon's PID namespace (docs/reference/writing.md)
 //!
-//! The daemon [cannot tell such clients apart](../containers.md#without-the-hosts-pid-namespace), so these
-//! rules apply to them:
+//! The daemon [cannot tell such clients apart](../containers.md#without-the-hosts-pid-namespace), so
+//! these rules apply to them:
 //!
-//! - A new file is published at a rename, an fsync or its last close. Until then an open for reading fails with
-//!   ENOENT, even for the writer. But all such clients see its name, and can rename, change and unlink it.
-//! - A new file can be opened while it is empty, because lock files need that. The reader then sees it grow.
-//! - If a key is renamed while its overwrite is still open, the rename publishes the new content only after
-//!   an fsync.
-//! - If the writer of an overwrite opens the file again, for example as `/dev/stdout`, that open counts as
-//!   another process's. The content of the descriptor that is closed last wins.
-//! - An overwrite with O_TRUNC shares the old inode, so fstat shows the old length and misleads `dd conv=sparse`.
-//! - Without passthrough, such an overwrite waits up to 1 s for the readers of the old value. A reader that
-//!   has mapped the file then gets SIGBUS.
-//! - An overwrite with O_RDWR waits for those readers even with passthrough, and fails with EBUSY if one
-//!   remains.
+//! - Until a new file is published, an open for reading fails with ENOENT, even for the writer.
+//!   But all such clients see its name, and can rename, change and unlink it.
+//! - A new file can be opened while it is empty, and the reader then sees it grow.
+//! - If a key is renamed while its overwrite is open, the rename publishes the new content only after an fsync.
+//! - If the writer of an overwrite opens the file again, as by `/dev/stdout`, the descriptor that is closed last wins.
+//! - During an overwrite, fstat shows the old length, which misleads `dd conv=sparse`.
+//! - An overwrite can wait up to 1 s for the readers of the old value.
+//!   If one remains, an overwrite with O_RDWR fails with EBUSY.
+//!   Without passthrough, any other overwrite goes on, and a reader that has mapped the file gets SIGBUS.
 
 use super::OpenFileFlags;
 use super::state::{FirstOpenIntent, TmpfileOrigin, TruncationTarget, WritePhase, WriteState};

@@ -7,21 +7,18 @@
 //! A FLUSH does not say whether another descriptor remains. So the opener's FLUSH only prepares the publication, and
 //! reports its errors, and the last RELEASE publishes.
 //!
+//! The failure of a process that has only inherited the descriptor does not count if the opener closes the file afterwards,
+//! or has closed it with the same content. Nor does it count if the process exited with an error or was stopped as a helper,
+//! and another holder of the descriptor closes it afterwards.
+//!
 //! # The close (docs/reference/writing.md)
 //!
-//! - An execve(2) closes the descriptors that have the flag close-on-exec. A memory map counts as a descriptor.
+//! - An execve(2) counts as the close of a descriptor that has the flag close-on-exec.
 //! - A write with O_SYNC counts as a sync.
 //! - A refused fallocate or ftruncate discards the value only if the program then closes the file while it is empty.
-//! - A process that only inherited the descriptor also gets ENOSPC or EDQUOT from its close, if the value cannot fit.
-//!
-//! # Failed writers (docs/reference/writing.md)
-//!
-//! The [failure](../semantics.md#failed-writers) of a process that has only inherited the descriptor does not count
-//! if the opener closes the file afterwards, or has closed it with the same content. Nor does it count if the process
-//! exited with an error or was stopped as a helper, and another holder of the descriptor closes it afterwards.
-//!
-//! If only an io_uring or a memory map holds the file, and the killed writer has already been reaped, the daemon
-//! needs Linux 6.15 to learn of the signal.
+//! - A process that only inherited the descriptor can also get ENOSPC or EDQUOT from its close.
+//! - Before Linux 6.15, the daemon can miss that a writer was [killed](../semantics.md#failed-writers) if only an io_uring
+//!   or a memory map holds its file.
 
 use super::{EntryName, OpenFileFlags};
 use crate::os::process::{Failure, Process};

@@ -7,22 +7,17 @@
 //! 2. A running daemon that finds its identity taken, as after a partition, takes a new identity too.
 //! 3. Under any identity, a store has acknowledged no more than its own disk has applied.
 //!
+//! To learn whether its original runs, a store that starts waits until that renews its lease in etcd, or until the renewal
+//! is overdue. A restart of etcd begins that wait anew.
+//!
 //! # The stores of a fleet (docs/reference/removals.md)
 //!
-//! A [copy of a store](../removals.md#copies-and-moved-drives) keeps its values, except those that were
-//! removed since it was made, which it never serves.
-//!
-//! To learn whether the original runs, a store that starts waits until the original renews its lease in etcd,
-//! or until the renewal is overdue. A restart of etcd begins that wait anew.
-//!
-//! When you [retire a store](../removals.md#retiring-a-host), a daemon that has crashed still counts as
-//! running for about 20 seconds, or longer in a fleet with thousands of hosts.
-//!
-//! A retired store that the fleet no longer lists is still refused, because etcd keeps one empty key with its ID.
-//! Version 0.7.0 does not read that key, and lets such a store join with all its values after `fencefs bump`.
-//!
-//! The name under which a host appears in the fleet is its host name, or the value of `FENCEFS_NODE_NAME` in
-//! the daemon's environment. The Helm chart and the manifests set that variable to the name of the node.
+//! - A [copy of a store](../removals.md#copies-and-moved-drives) keeps its values, but never serves those that were
+//!   removed since it was made.
+//! - When you [retire a store](../removals.md#retiring-a-host), a crashed daemon still counts as running for about 20
+//!   seconds, or longer with thousands of hosts.
+//!   A retired store stays refused even when the fleet no longer lists it.
+//! - A host appears under its host name, or under `FENCEFS_NODE_NAME` from the daemon's environment.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};

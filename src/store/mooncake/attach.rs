@@ -7,55 +7,31 @@
 //! directory that it began with. While a removal is pending, the attached directory cannot be added, changed or
 //! dropped.
 //!
+//! Of several copies of a key, the canonical layout precedes the legacy layout, and that the newest bucket. A file that
+//! spells its key in Mooncake's older way, without a tenant, stays until the key is deleted, and counts as used space. A
+//! directory with only buckets gets an empty fsdir, so that it is still recognised after the last bucket is deleted.
+//!
+//! Until an attached value is copied into the store, its size includes the bytes that Mooncake stores around it, and
+//! `user.fencefs.path` gives the path that it will have there. Evicted values leave their buckets in batches of up to 8 MiB.
+//!
 //! # What an attached directory serves (docs/reference/migration.md)
 //!
-//! With `--attach-legacy DIR`, fencefs serves both the [buckets](../migration.md#buckets) in DIR and the
-//! files in the *fsdir*, which is the subdirectory in which Mooncake keeps one file per key. If DIR is the
-//! fsdir itself, fencefs serves only the files in the fsdir. If DIR has buckets but no fsdir, fencefs creates
-//! an empty fsdir, so that it still recognises the directory after the last bucket is deleted.
+//! `--attach-legacy DIR` serves the [buckets](../migration.md#buckets) in DIR and the files in the *fsdir*, where
+//! Mooncake keeps one file per key.
+//! If DIR is the fsdir itself, it serves no buckets.
 //!
-//! If there are several copies of a key, fencefs serves the first copy in this list:
-//!
-//! 1. The value in the fencefs store.
-//! 2. A file in the canonical layout, which
-//!    [Mooncake's RFC](../rfcs.md#collision-safe-file-per-key-paths-and-legacy-migration) defines.
-//! 3. A file in Mooncake's older, legacy layout.
-//! 4. The value in the newest bucket.
-//!
-//! The scan at the start of the daemon deletes the other copies, with one exception. A file that spells the
-//! key in Mooncake's older way, without a tenant, is not deleted by the scan. That file counts as used space,
-//! and is deleted when its key is deleted.
-//!
-//! If `fencefs status` shows `shadows` above 0, some keys still have an outdated copy in the attached
-//! directory. Such a copy either uses Mooncake's older spelling of the key, or could not be unlinked. In the
-//! second case `last_error` gives the reason, and each start of the daemon tries again to unlink the copy.
-//!
-//! At each start, fencefs deletes the writes that Mooncake did not finish. These are the contents of the
-//! directory `.staging`, and buckets that have no index file.
-//!
-//! If an import or an attached directory creates a tenant, the tenant's directory gets the owner and mode of
-//! the fsdir.
-//!
-//! Until a change [copies an attached value into the store](../migration.md#attach), its size in `du`
-//! includes the bytes that Mooncake stores around the value. Until then, the attribute `user.fencefs.path`
-//! gives the path that the value will have in the store.
+//! - A value in the store takes precedence over a file, and a file over a bucket.
+//!   Each start deletes most other copies, and `shadows` in the status counts the keys that still have one.
+//! - Each start also deletes Mooncake's unfinished writes: the contents of `.staging`, and buckets without an index.
+//! - A tenant that an import or an attached directory creates gets the owner and mode of the fsdir.
 //!
 //! # Deleting attached values (docs/reference/migration.md)
 //!
-//! When a key gets a new value in the store, a disk error can keep fencefs from deleting the old value in the
-//! attached directory. fencefs then tries again later. If a crash loses the new value before then, the old
-//! one is served again.
-//!
-//! The attached directory may be on another filesystem than the store. In that case a full disk under the
-//! store evicts nothing from the attached directory, because that would not free any space on the store's
-//! disk.
-//!
-//! fencefs deletes evicted values from their buckets in batches of up to 8 MiB. If the daemon crashes during
-//! a batch, the values of that batch are back after the restart. If a disk error interrupts a batch, the
-//! field `last_error` of the status reports the error. The values of that batch then also come back at the
-//! next restart, unless a later batch has succeeded before the restart.
-//!
-//! A global removal also deletes damaged buckets, and reports how many entries it has left in the directory.
+//! - If a disk error keeps an old value in the attached directory, and a crash loses the new one, the
+//!   old one is served again.
+//! - The latest values that were evicted from buckets can return after a crash or a disk error.
+//! - A full disk under the store evicts nothing from an attached directory on another filesystem.
+//! - A global removal also deletes damaged buckets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

@@ -14,32 +14,24 @@
 //! With checksums on, writers do not get passthrough. A program can map a passthrough file, close it and keep
 //! writing, and nothing tells the daemon when the program unmaps the file. The checksum could then be wrong.
 //!
+//! After an unclean stop, checksums are verified even without `--checksum on`. A clean stop records which values are still
+//! unverified, so the next start needs no scan.
+//!
 //! # Checksums (docs/reference/operations.md)
 //!
-//! A value gets its XXH3-64 checksum when it is closed for the last time.
-//! If a program does not write a file in order from start to end, the daemon also reads the file back once to
-//! compute the checksum.
-//! After an unclean stop, checksums are verified even if the new mount lacks `--checksum on`.
-//! A clean stop records which values are still unverified, so the next start needs no scan.
+//! The attribute `user.fencefs.checksum` has a value's XXH3-64 as 16 hexadecimal digits, and reading it fails with
+//! ENODATA if there is none.
+//! Without `--checksum on`, a writer can state the checksum by setting that attribute between its last write and its close.
+//! The statement is dropped if the length changes afterwards, or if another open edits the value meanwhile.
 //!
-//! An open for writing that changes nothing, as by touch(1), keeps the checksum, unless it has O_RDWR and FUSE passthrough.
 //! A value that is edited in place loses its checksum in these cases:
 //!
-//! - The daemon dies during the edit.
-//! - The mount does not have `--checksum on`.
-//! - The new checksum needs a disk block, and the disk is full.
-//!   The same holds for the full quota of a tenant that never evicts.
-//! - Other programs have the value open for reading with FUSE passthrough.
+//! - The mount lacks `--checksum on`, or the daemon dies during the edit.
+//! - The disk, or the quota of a tenant that never evicts, has no room for the new checksum.
+//! - Other programs have the value open for reading with passthrough.
 //!
-//! Without `--checksum on`, a writer can state the checksum in the attribute `user.fencefs.checksum`, as 16 hexadecimal
-//! digits.
-//! It must do so after its last write and before its close, and the daemon does not check the statement then.
-//! The value gets no checksum if its length changes afterwards, or if another open edits it in place meanwhile.
-//! With `--checksum on`, the daemon ignores the statement and computes the checksum itself.
-//! Reading the attribute gives the record's checksum, and fails with ENODATA if there is none.
-//!
-//! If a program writes through a memory map after the cache was unmounted, the checksum does not cover those
-//! writes.
+//! An open with O_RDWR and passthrough drops the checksum even if it changes nothing.
+//! A checksum does not cover writes through a memory map after the unmount.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -7,11 +7,8 @@
 //! # Handling a store's files (docs/reference/operations.md)
 //!
 //! - Outside a fleet, a copy and its original are independent stores with the same ID.
-//! - If you delete or damage the file of a cached value by hand, reads of that value miss.
-//! - If you add files of cached values to a stopped store, delete `STORE/checkpoint`, so that the next start
-//!   scans the store and finds them.
-//! - A running daemon recreates directories below `STORE/data` that were deleted.
-//!   If `STORE/data` itself, or one of the store's own files, is deleted, the status reports that.
+//! - If you delete or damage a value's file by hand, reads of that value miss.
+//! - If you add values' files to a stopped store, delete `STORE/checkpoint`, so that the next start finds them.
 
 use std::path::Path;
 

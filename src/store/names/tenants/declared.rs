@@ -5,25 +5,12 @@
 //!
 //! # The tenants file (docs/reference/capacity.md)
 //!
-//! The [tenants file](../capacity.md#declaring-tenants) may be up to 1 MiB long, and may declare up to 10,000
-//! tenants.
-//!
+//! The [tenants file](../capacity.md#declaring-tenants) may have up to 1 MiB and 10,000 tenants.
 //! A declared tenant that is deleted and made again with mkdir gets all its declared settings.
 //!
-//! The declared limits of an existing tenant [do not fit](../capacity.md#declared-limits-that-do-not-fit) in
-//! these cases:
-//!
-//! - The tenant's pinned and retained keys take more space than the declared quota.
-//! - The tenant never evicts, and holds more than the declared quota.
-//! - The reserve that the tenant already has is larger than the declared quota.
-//! - The store's quota has no room for the declared reserve. Reserves are granted in the order of the file.
-//!
-//! A new tenant has no earlier limits to keep. If the store's quota has no room for a new tenant's reserve,
-//! the result depends on the command:
-//!
-//! - A reload or a `mount --take-over` is refused, and the mount goes on as it was. The reload exits with 1,
-//!   whereas other problems with the file give 2.
-//! - A new mount creates the tenant, but gives it only its quota and its time to live as limits.
+//! Reserves are granted in the order of the file.
+//! If a new tenant's reserve does not fit, a reload or a take-over is refused, and the reload exits with 1 instead of 2.
+//! A new mount creates that tenant with only its quota and its time to live as limits.
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -3,11 +3,12 @@
 //! Such a value's creation time lies in the future, so it looks like a value that is written later and not synced yet. So
 //! each such value gets the `synced` flag in its record, before the last sync's time is moved back to the present.
 //!
+//! In a store of format 1, the slow puts last until the clock has caught up.
+//!
 //! # A clock that is set back (docs/reference/operations.md)
 //!
-//! What was synced stays safe from a [power loss](../operators.md#power-loss) if the clock is set back. Puts are then
-//! slower for a while, since each is synced. That ends when fencefs has visited every value once, or, in a store
-//! of format 1, when the clock has caught up.
+//! What was synced stays safe from a [power loss](../operators.md#power-loss) if the clock is set back.
+//! Puts are then slower for a while, since each is synced.
 
 use std::fs::File;
 

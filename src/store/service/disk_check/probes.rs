@@ -1,32 +1,19 @@
 //! The thread that probes the disk, syncs it, and deletes the values that a write error may have damaged.
 //!
+//! A probe writes a block, and also runs at once after an I/O error. A value that a failure may have damaged stays if its
+//! writer's own fsync succeeded.
+//!
 //! # Disk failures (docs/reference/operations.md)
 //!
-//! The daemon's [regular test of the disk](../operators.md#drive-failures) writes a block.
-//! The test also runs at once after an I/O error.
-//! The log reports a failure once.
-//! While the disk hangs, the daemon serves the calls that do not need it, as long as no more than 64 programs
-//! are blocked.
-//!
-//! A write error in a single file does not make the disk count as failed, because any program can cause such
-//! an error on a sound disk.
-//! Only that file's value is lost, and `lost_values` in the status counts it.
-//!
-//! After a brief failure, fencefs deletes the values that were written or touched since the last successful
-//! sync, because they may be incomplete.
-//! A value stays if its writer's own fsync succeeded.
-//! If an affected value is pinned, or belongs to a tenant that never evicts, fencefs moves it to
-//! `STORE/data/.quarantine` instead of deleting it.
-//! Until then, a new reader of such a value gets wrong bytes only if the kernel has dropped the file from
-//! memory.
-//! If the quarantine has 1000 entries, or cannot grow on a full disk, fencefs deletes the value.
-//!
-//! An operation that meets a disk error normally changes nothing, and returns the disk's error.
-//! Only these steps can fail after the change has taken effect:
-//!
-//! - the final sync that `--durability fsync` adds to an operation;
-//! - the final sync at the close of an overwritten file that its writer has synced;
-//! - syncing an attached bucket file of Mooncake, and freeing space in it.
+//! - While the disk [hangs](../operators.md#drive-failures), calls that do not need it are served, until more than
+//!   64 programs are blocked.
+//! - A write error in a single file loses only that value, and `lost_values` in the status counts it.
+//! - A value that a failure may have damaged moves to `STORE/data/.quarantine` if it is pinned or its tenant never evicts.
+//!   It is deleted instead if the quarantine has 1,000 entries, or cannot grow on a full disk.
+//! - Until a damaged value is moved or deleted, a new reader can get wrong bytes if the kernel has
+//!   dropped the file from memory.
+//! - A call that fails with a disk error has changed nothing, unless only its final sync failed, or the freeing of space
+//!   in an attached bucket.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -2,17 +2,9 @@
 //!
 //! # Power loss (docs/reference/operations.md)
 //!
-//! fencefs assumes a power loss if the daemon did not stop cleanly, and one of these events has happened
-//! since:
-//!
-//! - The machine has rebooted.
-//! - The disk has been detached and attached again.
-//! - The disk's filesystem is ext4 or XFS, and has been mounted again.
-//!
-//! The log and `last_error` in the status say how many values fencefs has then deleted.
-//!
-//! The kernel does not pass sync(2) and syncfs(2) on to the daemon.
-//! With FUSE passthrough, it does not pass on msync(2) and writes with `RWF_DSYNC` either.
+//! After an unclean stop, fencefs assumes a power loss if the machine has rebooted, the disk was attached again, or its ext4
+//! or XFS filesystem was mounted again.
+//! The log and `last_error` in the status say how many values it has then deleted.
 
 use std::fs::File;
 

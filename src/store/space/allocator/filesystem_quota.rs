@@ -2,19 +2,14 @@
 //! subvolume. Only a refused call tells that such a quota is reached, so the store then frees a part of what it
 //! holds, and repeats the call.
 //!
+//! It frees 5 % of the data, up to 128 MiB, stays at that size for ten minutes, and then grows again.
+//!
 //! # Quotas of the filesystem (docs/reference/capacity.md)
 //!
-//! A project quota on the store's filesystem shows in the free space, so the rules of a
-//! [full disk](../capacity.md#when-the-drive-is-full) apply to it.
-//!
-//! When the quota of a user, a group or a btrfs subvolume refuses a write, fencefs evicts 5 % of the data, up
-//! to 128 MiB, and repeats the write. The store stays at that size for ten minutes, and then grows again.
-//!
-//! - For a user's quota, fencefs evicts only from the tenants whose directories have the same owner as the
-//!   writer's tenant.
-//! - New values are written without passthrough if XFS enforces user or group quotas, or if any qgroup of
-//!   btrfs has a limit.
-//! - A store that is above an XFS quota evicts at its start, until it can write.
+//! A project quota on the store's filesystem counts as a [full disk](../capacity.md#when-the-drive-is-full).
+//! At the quota of a user, fencefs evicts only from the tenants whose directories have the same
+//! owner as the writer's tenant.
+//! New values are written without passthrough if XFS enforces user or group quotas, or if any qgroup of btrfs has a limit.
 
 use super::SpaceAllocator;
 use crate::at_once::require_blocking_allowed;

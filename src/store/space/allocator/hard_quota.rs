@@ -4,27 +4,19 @@
 //! mapping. Since those can fill any hole, a grant covers a file's whole length, holes included. Room in the store and on
 //! the disk is made when the grant is given, by evicting other tenants' keys.
 //!
+//! A file that is open at a switch to `--evict auto` keeps its grant until its close. Until the records of a renamed
+//! directory have moved, each key that gets longer counts with 4 KiB more.
+//!
 //! # A tenant that never evicts (docs/reference/capacity.md)
 //!
 //! These rules apply in a tenant with [`--evict never`](../capacity.md#a-tenant-that-never-evicts):
 //!
-//! - Calls that grow a file fail with ENOSPC if the store is full and evicting other tenants' keys cannot
-//!   make room.
-//! - If a write to a new, not yet published value is refused, fencefs discards that value. It also discards a
-//!   new value that is closed empty after a refused fallocate or truncate. A file that is already published
-//!   stays as it was before the refused call.
-//! - A file that is open for writing counts against the quota with its whole length, including holes, plus
-//!   4 KiB. It is counted that way until just after its close.
-//! - A file that is open when you switch back to `--evict auto` keeps that part of the quota until its close.
-//! - Renaming a file to a longer key needs 4 KiB of free quota. So does giving a key its own time to live.
-//! - Renaming a directory, or changing its attributes, can also need free quota if paths are long.
-//! - Until fencefs has moved the files of a renamed directory, each key that gets longer counts with 4 KiB more,
-//!   also when you switch to `--evict never`.
-//! - When a key is overwritten, the new value may use the part of the tenant's quota that the old value
-//!   takes. But the store must have room for both values until the close.
-//!
-//! The daemon cannot refuse writes on a passthrough descriptor that was opened before `--evict never` was
-//! set, and it evicts such a file if the file grows larger than the store allows.
+//! - Calls that grow a file fail with ENOSPC if the store is full and no other tenant's keys can be evicted.
+//! - A refused write discards an unpublished value, and leaves a published file as it was.
+//! - A file that is open for writing counts with its whole length, including holes, plus 4 KiB.
+//! - A rename, a key's own time to live and a directory's attributes can need free quota.
+//! - An overwrite may use the old value's part of the tenant's quota, but the store needs room for both values.
+//! - A file that was opened with passthrough before `--evict never` was set is evicted if it outgrows the store.
 
 use std::fs::File;
 

@@ -1,28 +1,26 @@
 //! Bounds a tenant's directories, keys and open files, which take inodes and so escape the limits on bytes.
 //!
+//! When keys run short, eviction begins with the tenant that exceeds its share of them the most, but spares its reserve.
+//! Once the store's keys reach `--low-watermark`, a tenant above its share gives up a key of its own for each new one,
+//! unless another tenant is further above its share. If only reserved keys are left, a new key evicts one of the tenant that
+//! has the most keys for its reserve.
+//!
 //! # Directories and empty keys (docs/reference/capacity.md)
 //!
-//! A tenant with a quota may have one directory and one empty key for each 4 KiB of that quota. Neither number
-//! exceeds the tenant's share of `--max-keys`, or of half of the drive's inodes. That share is the tenant's
-//! quota divided by the store's.
+//! A tenant with a quota may have one directory and one empty key for each 4 KiB of that quota.
+//! Neither number exceeds its [share](#shares-of-the-keys) of `--max-keys`, or of half of the drive's inodes.
+//! It may have at least 2,048 of each, unless that is more than an eighth of the inodes, or for empty keys of `--max-keys`.
+//! Two directories for each value that takes space do not count.
 //!
-//! - Every tenant may have 2,048 of each, unless that is more than an eighth of the inodes, or for empty keys of
-//!   `--max-keys`.
-//! - Two directories for each value that takes space do not count, so that an engine's layout always fits.
-//! - At the limit, a new key evicts keys of its own tenant until an empty one has gone, and a new directory
-//!   replaces an unused empty one. If there is none, or the tenant never evicts, the call fails with EDQUOT.
-//! - A tenant with a quota can create no file while it has as many files open as it may have directories.
+//! At the limit, a new key evicts keys of its own tenant, and a new directory replaces an unused empty one.
+//! If there is none, or the tenant never evicts, the call fails with EDQUOT.
+//! Nor can the tenant create a file while it has as many files open as it may have directories.
 //!
 //! # Shares of the keys (docs/reference/capacity.md)
 //!
 //! A tenant's quota gives it the same fraction of `--max-keys` and of the inodes as it has of the store's quota.
-//!
-//! - When keys run short, eviction begins with the tenant that exceeds its share the most, but spares its reserve.
-//! - Once the store's keys reach `--low-watermark`, a tenant above its share gives up a key of its own for each new
-//!   one, unless another tenant is further above its share.
-//! - If only reserved keys are left, a new key evicts one of the tenant that has the most keys for its reserve. The
-//!   reserve of another tenant protects at least its own fraction of the keys.
-//! - A tenant that never evicts cannot take the fractions that belong to other tenants' reserves, and gets EDQUOT.
+//! When keys run short, the tenants above their share lose keys first.
+//! A reserve protects its own fraction of the keys, and a tenant that never evicts gets EDQUOT rather than take them.
 
 use super::Evictor;
 use super::victim::AwaitedBy;

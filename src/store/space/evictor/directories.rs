@@ -5,16 +5,13 @@
 //! cached entry is invalidated, which makes the next check reach the daemon, and it is removed only if no look-up follows
 //! for a while.
 //!
+//! A new directory is kept for a minute. Reclaiming begins in the tree that branches most widely, so the fixed 256
+//! directories of SGLang's backend `nixl` survive beside the many of vLLM. A full tenant may keep empty directories that
+//! take up to 5 % of its quota, or up to 1,024 as far as they fit into a quarter of it.
+//!
 //! # Empty directories (docs/reference/capacity.md)
 //!
-//! These rules apply when fencefs [removes unused empty directories](../capacity.md#directories):
-//!
-//! - A directory is not removed while it is in use, and a new directory is kept for a minute.
-//! - If something is mounted on a directory that is removed, that mount is detached.
-//! - fencefs first removes directories from the directory tree that branches most widely. So the fixed set of
-//!   256 directories that SGLang's backend `nixl` creates survives beside the many directories of vLLM.
-//! - A full tenant may keep empty directories that take up to 5 % of its quota. If that is fewer than 1,024
-//!   directories, the tenant may keep up to 1,024, as far as they fit into a quarter of its quota.
+//! When fencefs [removes an unused empty directory](../capacity.md#directories), anything that is mounted on it is detached.
 
 use std::time::Instant;
 

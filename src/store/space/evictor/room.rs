@@ -1,42 +1,28 @@
 //! Evicts for every limit, on behalf of the background keeper thread, a command or a writer that lacks room.
 //! `victims.rs` chooses each key, and `victim.rs` deletes it.
 //!
+//! The room that a close has freed stays its own, and all other free room goes to the close that has waited longest. A later
+//! close evicts for itself, and waits for an earlier one only if both values cannot fit at once. Only a tenant that never
+//! evicts, and a close within a reserve that finds nothing to evict, may take the room of an earlier close. A close that
+//! would otherwise fail lets a later overwrite go first, since that keeps its old value from eviction.
+//!
+//! A waiting close fails after two seconds in which neither it nor an earlier close has come closer to its room. While the
+//! disk is deleting an evicted key, or an earlier close still waits, that time is 30 seconds. A key whose file cannot be
+//! deleted still counts as used, and is tried again later. A close fails after it has met 64 such keys.
+//!
 //! # Eviction (docs/reference/capacity.md)
 //!
-//! The room that a close has freed stays its own, and all other free room goes to the close that has waited
-//! longest. A later close evicts for itself, and waits for an earlier one only if both values cannot fit at
-//! once. Only a tenant that never evicts, and a close within a [reserve](../capacity.md#reserves) that finds
-//! nothing to evict, may take the room of an earlier close. A close that would otherwise fail lets a later
-//! overwrite go first, since that keeps its old value from eviction.
-//!
-//! If a close lacks room because other values are being closed at the same moment, it waits for them. It
-//! fails after two seconds in which neither it nor an earlier close has come closer to its room. While the
-//! disk is deleting an evicted key, or an earlier close still waits, that time is 30 seconds.
-//!
-//! The command `evict` frees no more than the store had above its target when the command began.
-//!
-//! The daemon tells the kernel of an eviction in the background. So stat(2) can still find an evicted key for
-//! a moment, but the key can no longer be opened.
-//!
-//! If fencefs cannot delete a key's file, the key still counts as used space, and fencefs tries again later.
-//! A close that needs room fails after it has met 64 such keys.
-//!
-//! If a write could fit only by evicting pinned keys or another tenant's reserve, the write fails with
-//! ENOSPC.
+//! - A close that lacks room can wait for other closes, and fails after 2 to 30 seconds without progress.
+//! - stat(2) can find an evicted key for a moment, although it can no longer be opened.
+//! - The command `evict` frees no more than the store had above its target when the command began.
 //!
 //! # Reserves (docs/reference/capacity.md)
 //!
-//! If the other tenants have filled the store with keys that cannot be evicted, fencefs still accepts a write
-//! within a [reserve](../capacity.md#reserves), and the store then holds more than its quota.
-//!
-//! - If the disk has less room than `--size`, a tenant without a quota can fill the disk with values that it
-//!   keeps open. A write within another tenant's reserve then has to evict keys of that same reserve.
-//! - A reserve is measured in bytes, so it does not protect an unlimited number of empty keys. Empty keys
-//!   beyond the tenant's share of keys can be evicted. That share follows the tenant's quota: a tenth of the
-//!   store's quota gives a tenth of `--max-keys`, or of the inodes. The share is at least 64 keys, or a
-//!   quarter of that limit if that is less.
-//! - If a tenant's reserve equals its quota, background eviction never makes room in that tenant in advance.
-//!   Once the tenant is full, each of its writes waits until fencefs has evicted keys for that write.
+//! - A write within a [reserve](../capacity.md#reserves) can take the store above its quota if nothing can be evicted.
+//! - If the disk has less room than `--size`, a tenant without a quota can fill it with open files.
+//!   A write within another tenant's reserve then evicts keys of that reserve.
+//! - A reserve does not protect empty keys beyond the tenant's [share of the keys](#shares-of-the-keys).
+//! - Keep a reserve below its tenant's quota, or each write of the full tenant waits for its own eviction.
 
 use super::Evictor;
 use super::admission::EvictionOutcome;

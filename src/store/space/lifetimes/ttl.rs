@@ -10,17 +10,11 @@
 //!
 //! # Time to live (docs/reference/capacity.md)
 //!
-//! Until it is deleted, an expired key still counts as used space, and may appear in directory listings that
-//! the kernel has cached.
-//!
-//! - A key that is open for writing in place expires only after it is closed. The same is true of an empty
-//!   key that is open.
+//! - A tenant's new [time to live](../capacity.md#time-to-live) also applies to the keys that it already has.
+//!   Those that are open or in the kernel's cache may stay visible until a background scan reaches them.
+//! - Until it is deleted, an expired key counts as used space and may appear in listings.
+//! - A key that is being edited in place, or is empty and open, expires only after its close.
 //! - Directories never expire.
-//! - When you set a tenant's [time to live](../capacity.md#time-to-live), it also applies to the keys that
-//!   the tenant already has. If such a key is open or in the kernel's cache, it may stay visible until a
-//!   background scan reaches it.
-//! - On a busy machine, the kernel's cache can show a name slightly beyond its expiry. The delay is at most
-//!   the time that the lookup of that name took.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -6,20 +6,9 @@
 //!
 //! # Room for open files (docs/reference/capacity.md)
 //!
-//! When room for the tenants' [open files](../capacity.md#writes-in-progress) runs short, fencefs handles
-//! these shortages in order:
-//!
-//! - The open files of all tenants together exceed the store's quota. Each tenant whose open files exceed its
-//!   own quota gets ENOSPC.
-//! - The disk is so full that the open files would cause evictions. Each tenant whose open files exceed its
-//!   own quota gets EDQUOT.
-//! - The open files of the remaining tenants still exceed the store's quota. Each tenant whose open files
-//!   exceed its reserve gets ENOSPC.
-//! - The disk would have no room for a write within some tenant's reserve. Each tenant that has large open
-//!   files beyond its own reserve gets ENOSPC.
-//!
-//! A single value is always discarded if it is larger than the store's quota minus the pinned bytes, unless
-//! it fits into a reserve.
+//! When room for [open files](../capacity.md#writes-in-progress) runs short, the refused tenants get ENOSPC.
+//! A tenant whose open files exceed its own quota gets EDQUOT if only the disk is short.
+//! A value that is larger than the store's quota minus the pinned bytes is always discarded, unless it fits into a reserve.
 
 use std::collections::HashMap;
 

@@ -1,28 +1,28 @@
 //! Decides whether a file that is being written may go on growing. `allocator/growth.rs` and `write_watch` act on the result.
 //!
+//! The growth of a value in place counts as a write in progress until the file is closed, or has not grown for a second. The
+//! daemon cannot see whether a passthrough write has failed, so it discards such a value early on a nearly full disk.
+//!
 //! # Values that grow in place (docs/reference/capacity.md)
 //!
-//! When a program extends an existing value in place, the added bytes count as a write in progress. They
-//! become used space when the file is closed, or when it has not grown for a second.
+//! A value that is extended in place beyond a quota is evicted, unless its tenant never evicts:
 //!
-//! - If the value grows larger than the store's quota, fencefs evicts that key at once. The writer's fsync
-//!   and close then fail with ENOSPC. A key that was pinned when it was opened stays, and the write fails.
-//! - The same happens if the disk is full and the value has grown by 16 MiB.
-//! - If an unpinned value grows larger than its tenant's quota, fencefs evicts that key at its last close,
-//!   with the error EDQUOT. A write-only descriptor that was opened within 16 MiB of the quota fails at its write.
+//! - Beyond the store's quota, or after it has grown by 16 MiB on a full disk, that happens at once, and fsync and
+//!   close fail with ENOSPC.
+//! - Beyond its tenant's quota, that happens at its last close, which fails with EDQUOT.
+//! - The write fails instead if the key was pinned at the open.
+//!   So does a write-only descriptor that was opened within 16 MiB of its tenant's quota.
 //!
 //! # A nearly full disk (docs/reference/capacity.md)
 //!
-//! - The daemon cannot see whether a passthrough write has failed. So it discards a value that is being
-//!   written by passthrough if free space falls below 2.5 % of the filesystem or 128 MiB, whichever is less.
-//!   The close of that value fails with ENOSPC.
-//! - If free space falls below 256 KiB, the daemon discards every new value that is being written.
-//! - The two preceding rules spare a value that stays within the space that its writer has allocated with
-//!   fallocate.
-//! - Writing a value evicts about as many bytes as the value has. Background eviction frees the rest of the
-//!   missing space, and leaves the tenants' reserves alone.
-//! - Truncating a file works even on a full disk, with two exceptions. It can fail if the value must first be
-//!   copied from an attached Mooncake directory, or if the file needs a new block for its attributes.
+//! A value that is being written with passthrough is discarded if free space falls below 2.5 % of the filesystem or
+//! 128 MiB, whichever is less.
+//! Below 256 KiB, every new value is discarded.
+//! The close then fails with ENOSPC.
+//! To avoid that, allocate the value's space with fallocate.
+//!
+//! Truncating a file works on a full disk, unless the value is in an attached directory or needs a new
+//! block for its attributes.
 
 use super::holdings::{OpenFileSpaceShortage, OpenFileSpaceSnapshot};
 use super::samples::FileGrowthFacts;

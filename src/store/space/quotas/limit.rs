@@ -2,18 +2,14 @@
 //!
 //! The disk is one more quota. Its size is what the store holds there, plus the free space, less a margin that stays free.
 //!
+//! The blocks that XFS allocates ahead of a growing file count against no quota, unless the file has had a fallocate(2). XFS
+//! and btrfs free the blocks of evicted keys late, so fallocate(2) waits up to two seconds for them. While the disk has
+//! room, programs can write up to 512 MiB unseen between two samples of their files, if the daemon gets a CPU within 100 ms.
+//!
 //! # The disk (docs/reference/capacity.md)
 //!
-//! - If `--size` is a percentage, and the store's filesystem grows or shrinks by more than 1 %, the quota is
-//!   adjusted to the new size.
-//! - The blocks that XFS allocates ahead of a growing file count against no quota, unless the file has had a
-//!   fallocate(2).
-//! - XFS and btrfs free the blocks of evicted keys late, so fallocate(2) waits up to two seconds for them.
+//! - A `--size` that is a percentage follows the filesystem when that grows or shrinks by more than 1 %.
 //! - On btrfs, `fencefs status --check` can report a few values whose size was counted too small.
-//!
-//! While the disk has room, programs can write data that does not yet count against the quota between two of
-//! the daemon's [checks of file sizes](#discarded-values). That data is at most 512 MiB, provided that the
-//! daemon gets a CPU within 100 ms.
 
 use std::sync::atomic::Ordering;
 

@@ -1,75 +1,41 @@
 //! How much a tenant may pin.
 //!
+//! The limits on retentions leave room for other tenants' pins and reserves, and for every tenant's new values. They stay
+//! below `--low-watermark`, or background eviction would delete every new value. The limit on retained keys starts with the
+//! keys that `--max-keys` and the inodes allow, less the share of the other tenants' reserves. From 90 % of that it
+//! subtracts the keys that other tenants have retained, and the tenant may retain half of the result.
+//!
+//! A retention never makes a write fail. So retained bytes count against the limit on pins only when an existing key is
+//! pinned, and do not limit the growth of a file in place. The store or a tenant may exceed its quota by the retained bytes,
+//! and `--max-keys` by the retained keys, also to spare the writer's own reserve.
+//!
 //! # Pins and retentions (docs/reference/capacity.md)
 //!
-//! Growing a pinned key fails with EDQUOT if the pins would exceed the tenant's quota or the
-//! [limit on pins](../capacity.md#pins). But
-//! the daemon cannot refuse the passthrough writes of a descriptor that was opened before the pin. If they grow
-//! the key beyond the limit, it loses its pin, and close(2) returns EDQUOT.
-//!
-//! These rules apply to [retentions](../capacity.md#retentions):
-//!
-//! - If you pin a retained key without a deadline, the permanent pin replaces the retention. If you retain a
-//!   key that has a permanent pin, the permanent pin stays.
-//! - The deadline is measured by the wall clock, and is rounded up to a whole second. The latest possible
-//!   deadline is in February 2106.
-//! - If the key's time to live has run out by the deadline, the key expires as soon as the retention ends.
-//! - A key keeps its retention when it is renamed.
-//! - After a power loss the newest retentions may be missing, just as the newest values may be missing.
-//!
-//! Keys without a retention take no memory for it. On ext4, storing a retention's deadline can take one more
-//! block of the disk. It takes no extra block if the key already has a block for its attributes, or if the
-//! filesystem was made with `mkfs.ext4 -I 512`.
+//! - Growing a pinned key beyond the tenant's quota or the [limit on pins](../capacity.md#pins) fails with EDQUOT.
+//!   If the descriptor has passthrough and is older than the pin, the key loses its pin instead, and
+//!   the close returns EDQUOT.
+//! - A permanent pin replaces a [retention](../capacity.md#retentions), and a retention never replaces a permanent pin.
+//! - A deadline follows the wall clock, and is February 2106 at the latest.
+//! - A retention survives a rename, but the newest ones may be missing after a power loss.
+//! - A key whose time to live has run out expires as soon as its retention ends.
+//! - At the limit on retentions, a new or growing value loses its retention without an error.
+//!   So does a new value on a full drive.
+//! - A value that fits only in place of retained keys is accepted, and evicted soon afterwards.
 //!
 //! # The limits on retentions (docs/reference/capacity.md)
 //!
-//! Retained bytes count as pinned bytes, even in files that root owns. fencefs refuses a retention with
-//! EDQUOT if the tenant's pinned and retained bytes together would then exceed any of these three limits:
+//! A retention fails with EDQUOT if the tenant's pinned and retained bytes together would exceed any of these, even
+//! in files that root owns:
 //!
-//! 1. The limit on pins. This limit leaves room for the pins of other tenants.
-//! 2. Half of the tenant's quota. This limit leaves the tenant room for its own new values.
-//! 3. 90 % of the store's size, minus the space that the other tenants' pins, retentions and reserves take.
-//!    If half of the tenant's own reserve is more than that, the limit is half of that reserve. This limit
-//!    ensures that every reserve can be filled, and that every tenant has room for new values.
+//! - the limit on pins;
+//! - half of the tenant's quota;
+//! - 90 % of the store's quota or of its room on the disk, whichever is less, minus the other tenants' pins,
+//!   retentions and reserves.
+//!   This limit is never below half of the tenant's own reserve.
 //!
-//! For the third limit, the store's size is its quota, or its room on the disk if that is less.
-//!
-//! Many small retained values could use up `--max-keys` or the disk's inodes, so the number of retained keys
-//! is limited too. fencefs computes a tenant's limit in these steps:
-//!
-//! 1. It starts with the number of keys that the store can hold, according to `--max-keys` and the inodes.
-//! 2. It subtracts a share for the other tenants' reserves. For example, if those reserves are a fifth of the
-//!    store's bytes, it subtracts a fifth of the keys.
-//! 3. It takes 90 % of the remaining keys, and subtracts the keys that other tenants have retained.
-//! 4. The tenant may retain half of the result.
-//!
-//! If retained keys could fill the store up to `--low-watermark`, background eviction would delete every new
-//! value. So if that watermark is below 95, the limits on retentions use the watermark minus five percentage
-//! points in place of 90 %.
-//!
-//! If `--low-watermark` is below 55, the same reduced percentage also replaces the limit of half the tenant's
-//! quota.
-//!
-//! # Writes beside retained keys (docs/reference/capacity.md)
-//!
-//! These rules keep a retention from making a write fail:
-//!
-//! - If a new value inherits a retention or asks for one, and the tenant has reached its limit on retentions or the drive is full,
-//!   fencefs stores the value without a retention.
-//! - If a retained value grows in place beyond that limit, the value loses its retention.
-//! - Sometimes a new value could fit only by evicting retained keys, because the value is very large or a
-//!   quota was lowered. fencefs then accepts the value although it exceeds the quota, and evicts that value
-//!   soon afterwards.
-//! - In that case the store or the tenant exceeds its quota by no more than the retained bytes. Likewise, the
-//!   store exceeds `--max-keys` by no more than the number of retained keys.
-//! - If retained keys fill `--max-keys`, a write exceeds `--max-keys` rather than evict a key from its own
-//!   tenant's reserve.
-//! - Retained keys do not reduce the size to which a file may grow by in-place edits.
-//! - Retained bytes count against the limit on pins when you pin an existing key. They do not count against
-//!   that limit when a pinned value is written, is overwritten or grows.
-//!
-//! The physical size of the disk cannot be exceeded in this way. If another program fills the disk, fencefs
-//! keeps the retained keys, just as it keeps pinned keys.
+//! A tenant may also retain at most 45 % of the keys that `--max-keys` and the inodes allow, and fewer beside other tenants'
+//! reserves and retentions.
+//! A `--low-watermark` below 95 can lower these limits.
 
 use std::fs::File;
 use std::sync::Arc;

@@ -9,40 +9,25 @@
 //! `Survivors` owns the list of these files. It revokes descriptors through a callback to the mount's
 //! `DescriptorRevoker`.
 //!
+//! A start misses a deleted file that was opened in the last two seconds before a crash, or longer before it if tens of
+//! thousands of files are open. It cannot revoke an edit in place that began in that time, a file of an earlier mount, or a
+//! completed file after a reload that had to scan.
+//!
+//! A new file whose tenant could not be written to its attribute counts for no tenant. The daemon cannot see which
+//! descriptor of a file is closed, so an edit keeps its key from eviction until its readers have closed it too. The daemon
+//! uses at most half of its descriptors for these files, and logs how many it does not track.
+//!
 //! # Files that stay open (docs/reference/operations.md)
 //!
-//! With passthrough, the kernel reads and writes an open file without the daemon.
-//! So a program can go on writing a file that it opened before a crash or a reload of the daemon.
-//! The next daemon counts such files for their tenant, by the usual rules for open files.
+//! With passthrough, a program can go on writing a file that it opened before a crash or a reload.
+//! The next daemon counts the file for its tenant, but needs `CAP_DAC_READ_SEARCH` and `CAP_LEASE` to find most such files.
+//! It truncates an unfinished new file that nobody can read.
+//! If it must discard another file for lack of room, writes fail with EPERM on ext4.
+//! Once the space is needed, it *revokes* the file, and all calls on its descriptors fail with EIO.
 //!
-//! A new file that was unfinished when the old daemon ended can never be completed.
-//! If no descriptor can read that file, the next daemon truncates it to free its space.
-//! If the daemon has to discard any other open file under those rules, it stops the file in two steps:
-//!
-//! 1. On ext4, writes to the file fail with EPERM at once.
-//! 2. When the file's space is needed, the daemon *revokes* the file.
-//!    All calls on its descriptors then fail with EIO.
-//!
-//! There are these exceptions:
-//!
-//! - The daemon cannot revoke a file that was opened through an earlier mount, or for an in-place edit
-//!   just before a crash.
-//!   If a reload had to scan all stored files, the daemon cannot revoke completed files that were open during
-//!   that reload either.
-//! - On ext4, writes to a file that cannot be revoked still fail.
-//!   On XFS and btrfs, the file can grow until you restart the program that writes it.
-//!   The file keeps its disk space until it is closed, and `last_error` in the status reports the problem.
-//! - The next daemon does not find a deleted file that was opened just before a crash.
-//!   In this list, *just before* means up to two seconds before, or longer if tens of thousands of files are
-//!   open.
-//! - A new file carries its tenant in an extended attribute.
-//!   If the disk failed when that attribute was written, the next daemon counts the file for no tenant.
-//! - The next daemon cannot see which descriptor of a file is closed.
-//!   So an in-place edit keeps its key from eviction until the file's readers have closed it too.
-//! - The daemon uses at most half of its file descriptors to track files from before its start.
-//!   If there are more such files, the log says how many are not tracked.
-//! - A daemon that lacks the capabilities `CAP_DAC_READ_SEARCH` and `CAP_LEASE` does not find most of the
-//!   files from before its start.
+//! Some files cannot be revoked, such as those from an earlier mount or from just before a crash.
+//! They keep their space, and on XFS and btrfs they can grow.
+//! If `last_error` in the status reports that, restart the programs that write them.
 
 mod adopted;
 pub(crate) mod descriptors;

@@ -13,32 +13,19 @@
 //! Data being written is thus bounded also if a writer continues on a discarded value. Near a limit the watch samples
 //! more often. It does not wait for its truncations.
 //!
+//! It samples every 2 to 20 ms. A discarded file's room is needed when all open files exceed the store's quota by 128 MiB,
+//! or when the disk is short of space and discarded files take 16 MiB of it. To cut a descriptor off, the daemon must be
+//! able to reach its own mountpoint. If it cannot, it logs that, and the file keeps its data.
+//!
 //! # Discarded values (docs/reference/capacity.md)
 //!
-//! To find the values that it must [discard for lack of room](../capacity.md#writes-in-progress), the daemon
-//! checks the sizes of the files that are written with passthrough every 2 to 20 ms. The daemon checks an
-//! fallocate before carrying it out, and a refused fallocate changes nothing.
+//! Without passthrough, writes and reads of a value that was
+//! [discarded for lack of room](../capacity.md#writes-in-progress) fail.
+//! With passthrough, they depend on the descriptor:
 //!
-//! What happens to further writes and reads of a discarded value depends on how the file is open, and on
-//! whether it uses passthrough:
-//!
-//! - Without passthrough, writes and reads fail.
-//! - With passthrough, writes to a write-only descriptor succeed, but the daemon keeps truncating the file to
-//!   free its space.
-//! - With passthrough, writes to a descriptor that can also read fail with ENOSPC or EDQUOT, and reads return
-//!   the data that was written. Once the file's space is needed, both fail with EIO.
-//!
-//! The file's space is needed in two cases: when all open files together exceed the store's quota by 128 MiB,
-//! or when the disk is short of space and discarded files take 16 MiB of it. The daemon then truncates the
-//! file.
-//!
-//! To make the calls on a readable passthrough descriptor fail, the daemon must be able to reach its own
-//! mountpoint. If it cannot, it logs the problem, and the file keeps its data. The daemon cannot make
-//! accesses to a memory map return an error, so a program that has mapped the file gets SIGBUS after the
-//! truncation.
-//!
-//! These rules also apply to files that stay open across a crash or a reload of the daemon. If the disk is
-//! full or has failed at that moment, the next daemon may not find those that are deleted.
+//! - Writes to a write-only descriptor succeed, but their data is dropped.
+//! - Writes to a descriptor that can also read fail with ENOSPC or EDQUOT, and reads return what was written.
+//!   Once the file's space is needed, both fail with EIO, and a memory map gets SIGBUS.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
