@@ -7,13 +7,15 @@
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::reload::reload;
 use super::supervise::{PATIENCE, kill};
+use crate::fleet::etcd::Cluster;
+use crate::fleet::{is_complete, put, submit};
 use crate::harness::{BINARY, Builder, Mount, is_alive, run, wait_for_end, wait_until};
 use crate::machine::can_hand_over;
 use crate::peer::Peer;
@@ -28,19 +30,23 @@ struct Upgraded {
 }
 
 impl Upgraded {
-    fn from(supervisor: &Path) -> Upgraded {
+    /// Mounts with the program `supervisor` and these further options, and does not upgrade yet.
+    fn before_upgrade(supervisor: &Path, options: &str) -> Upgraded {
         let mut m = Builder::new().prepare();
-        let installed = m.scratch.join("fencefs");
-        fs::copy(supervisor, &installed).unwrap();
-        m.shell("$W/fencefs mount $S $R --supervise --size=100M").ok();
+        fs::copy(supervisor, m.scratch.join("fencefs")).unwrap();
+        m.shell(&format!("$W/fencefs mount $S $R --supervise --size=100M {options}")).ok();
         m.find_again();
         let mut engine = m.peer();
         engine.run("os.mkdir(M + '/d'); os.chdir(M + '/d'); write('old', b'kept')");
+        let device = fs::metadata(&m.mnt).unwrap().dev();
+        Upgraded { engine, m, device }
+    }
+
+    fn upgrade(&self, options: &[&str]) {
+        let installed = self.m.scratch.join("fencefs");
         fs::copy(BINARY, installed.with_extension("new")).unwrap();
         fs::rename(installed.with_extension("new"), &installed).unwrap();
-        let device = fs::metadata(&m.mnt).unwrap().dev();
-        reload(&m, &["--size=200M"]).ok();
-        Upgraded { engine, m, device }
+        reload(&self.m, options).ok();
     }
 
     /// Asserts that the first mount still serves the engine, with this quota.
@@ -59,17 +65,46 @@ impl Upgraded {
     }
 }
 
-fn under_each_supervisor(body: impl Fn(&mut Upgraded)) {
-    if !can_hand_over() {
-        return;
-    }
+fn supervisors() -> Vec<PathBuf> {
     let programs = std::env::var_os("FENCEFS_TEST_SUPERVISORS").unwrap_or_else(|| BINARY.into());
-    for supervisor in std::env::split_paths(&programs) {
+    std::env::split_paths(&programs).filter(|_| can_hand_over()).collect()
+}
+
+fn under_each_supervisor(body: impl Fn(&mut Upgraded)) {
+    for supervisor in supervisors() {
         eprintln!("under {}", supervisor.display());
-        let mut mount = Upgraded::from(&supervisor);
+        let mut mount = Upgraded::before_upgrade(&supervisor, "");
+        mount.upgrade(&["--size=200M"]);
         body(&mut mount);
         mount.engine.run("os.chdir('/')");
         mount.m.umount();
+    }
+}
+
+#[test]
+fn a_fleet_serves_and_clears_while_its_hosts_are_upgraded_in_turn() {
+    for supervisor in supervisors() {
+        let Some(cluster) = Cluster::start(1) else { return };
+        let coordinator = format!("--coordinator={}", cluster.coordinator());
+        let mut hosts = [(); 2].map(|()| Upgraded::before_upgrade(&supervisor, &coordinator));
+        hosts.iter().for_each(|host| fs::create_dir(host.m.mnt.join("cleared")).unwrap());
+        for next in 0..hosts.len() {
+            hosts[next].upgrade(&["--size=100M", &coordinator]);
+            hosts[next].assert_daemon_is_todays();
+            for asked in &hosts {
+                hosts.iter().for_each(|host| put(&host.m, "cleared/key", "value"));
+                let generation = submit(&asked.m, "tenant=cleared");
+                for host in &hosts {
+                    assert!(wait_until(PATIENCE, || is_complete(&host.m, generation)));
+                    assert!(!host.m.mnt.join("cleared/key").exists());
+                }
+            }
+            hosts.iter_mut().for_each(|host| host.assert_serves(100));
+        }
+        for host in &mut hosts {
+            host.engine.run("os.chdir('/')");
+            host.m.umount();
+        }
     }
 }
 

@@ -144,7 +144,7 @@ impl Store {
         let (base, opening) = mark_open_and_build_shared_parts(root, settings, pending)?;
         // Each component is given only components that were built before it.
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
-        let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
+        let quotas = Arc::new(Quotas::new(&base, opening.quota, opening.disk_bytes));
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
         let lifetimes = Arc::new(KeyLifetimes::new(&base, &records, &quotas, &meter)?);
         let evictor = Arc::new(Evictor::new(&base, &records, &quotas, &meter, &lifetimes));

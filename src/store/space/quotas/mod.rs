@@ -14,7 +14,6 @@ use crate::config::BytesOrDiskPercent;
 use crate::error::{Error, Kind};
 use crate::store::base::Base;
 use crate::store::base::threads::worker::WakeSignal;
-use crate::store::records::Records;
 use crate::sync::Mutex;
 
 /// Knows every limit of the store, and how much of it is used.
@@ -27,19 +26,13 @@ pub(crate) struct Quotas {
     most_disk_keys: AtomicU64,
     learned_sizes: learned_sizes::LearnedFilesystemQuotas,
     keeper: Arc<WakeSignal>,
-    records: Arc<Records>,
     base: Arc<Base>,
 }
 
-tables!(Quotas { learned_sizes } except { sizes, records, base });
+tables!(Quotas { learned_sizes } except { sizes, base });
 
 impl Quotas {
-    pub(in crate::store) fn new(
-        base: &Arc<Base>,
-        records: &Arc<Records>,
-        quota: BytesOrDiskPercent,
-        disk_bytes: u64,
-    ) -> Self {
+    pub(in crate::store) fn new(base: &Arc<Base>, quota: BytesOrDiskPercent, disk_bytes: u64) -> Self {
         Quotas {
             quota: AtomicU64::new(quota.bytes_of(disk_bytes)),
             sizes: Mutex::new(size::QuotaAndMinFreeSettings::new(quota, disk_bytes)),
@@ -47,7 +40,6 @@ impl Quotas {
             most_disk_keys: AtomicU64::new(u64::MAX),
             learned_sizes: learned_sizes::LearnedFilesystemQuotas::default(),
             keeper: Arc::default(),
-            records: Arc::clone(records),
             base: Arc::clone(base),
         }
     }
