@@ -4,6 +4,7 @@
 //!
 //! `fencefs quota` refuses a quota of 0, a quota below the pinned bytes, a reserve above its tenant's quota, and reserves
 //! that add up to more than the store's quota.
+//! The control file gives EINVAL for these.
 //! A tenant's quota may be larger than the store's.
 //! `fencefs mount --size` accepts a quota below the pinned bytes, and a pinned key is then evicted only if it grows.
 //!

@@ -2,7 +2,7 @@
 //!
 //! # umount (docs/reference/cli.md)
 //!
-//! `fencefs umount` exits with 1 if a process or a container still uses the mount, which then stays.
+//! Without `--lazy`, `fencefs umount` exits with 1 if a process or a container still uses the mount, which then stays.
 //! It also does so if the mount is gone but the daemon has not closed the store cleanly in time.
 //!
 //! SIGTERM, SIGINT and, in the foreground, SIGHUP make the daemon detach the mount at once and discard the

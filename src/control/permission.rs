@@ -4,6 +4,7 @@
 //! # Who counts as an administrator (docs/reference/operations.md)
 //!
 //! A command has the rights of the user who writes it to the control file, not of the user who opened the file.
+//! A tenant's control file opens for the tenant's owner, and for users who may write by the mode of the tenant's directory.
 //!
 //! In a tenant's control file, and on a mount with `--tenant`, root is an administrator only with CAP_SYS_ADMIN in the
 //! daemon's user namespace.

@@ -28,7 +28,8 @@
 //! These limits apply without the drive:
 //!
 //! - The stand-in knows the 1,024 directories nearest to the top of each tenant, and 4,096 in all.
-//!   Another directory that a program still uses gets the owner and mode of its parent.
+//!   Another directory that a program still uses gets the owner and mode of its parent, and a returning drive keeps its own
+//!   settings for it.
 //! - After a crash, it can lack the last minute's pins and changes of directories.
 //!   Such a pinned key misses, and returns with the drive.
 //! - If it has admitted a user to a directory that the store closes to that user, all descriptors, working directories and

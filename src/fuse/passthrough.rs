@@ -3,8 +3,8 @@
 //! # Memory limits of cgroups (docs/reference/operations.md)
 //!
 //! With passthrough, a value's pages in the page cache count for the cgroup of the engine that first uses them.
-//! Without passthrough, a value that is written or read at random is cached twice, and the second copy counts
-//! for the daemon's cgroup.
+//! Without passthrough, a value that is written, or read at random, without O_DIRECT is cached twice, and the second copy
+//! counts for the daemon's cgroup.
 //! The kernel can reclaim both copies, but kubelet counts pages that were read twice as used memory.
 //! vLLM and our adapters use O_DIRECT, which caches nothing.
 //!

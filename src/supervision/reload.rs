@@ -10,7 +10,7 @@
 //! # The steps of a hand-over (docs/reference/operations.md)
 //!
 //! A reload that changes only the tenants file needs no hand-over, unless the mount has `--attach-legacy`, the log file was
-//! moved or the settings for etcd have changed.
+//! moved or deleted, or the settings for etcd have changed.
 //! A reload that changes nothing is a hand-over, and so is SIGUSR1 to the supervisor.
 //!
 //! 1. The new program checks its options, the tenants file, the store and etcd.

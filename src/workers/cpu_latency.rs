@@ -9,7 +9,7 @@
 //! # Processor sleep and priority (docs/reference/cli.md)
 //!
 //! While it is busy, a daemon that runs as root on at most 8 processors keeps all of them
-//! [awake](../cli.md#processor-sleep), through `/dev/cpu_dma_latency`.
+//! [awake](../cli.md#processor-sleep) through `/dev/cpu_dma_latency`, if the kernel has a cpuidle driver.
 //! The threads that take requests run at nice -15 if they may, unless you start the daemon with another
 //! priority or scheduling policy.
 

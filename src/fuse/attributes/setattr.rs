@@ -12,7 +12,7 @@
 //! - A value's `st_ctime` can change at an open for writing, and once more just after the close.
 //! - With passthrough, access times follow the mount options of the store's filesystem.
 //! - An overwrite also changes the times of the key's directory.
-//! - The times of directories are saved only at a clean stop, and those of the mount's root never.
+//! - The times that a directory gets from its entries are saved at a clean stop, except those of the mount's root.
 //!   After a crash, a directory is at least as new as its newest entry.
 
 use std::sync::Arc;

@@ -6,7 +6,8 @@
 //!
 //! # Reads and writes (docs/reference/files.md)
 //!
-//! - fallocate can allocate space, punch holes and zero ranges, and its other modes fail with EOPNOTSUPP.
+//! - fallocate can allocate space, punch holes and zero ranges, if the store's filesystem can.
+//!   Its other modes fail with EOPNOTSUPP.
 //! - O_DIRECT works with any alignment where the daemon copies the data, as with `--passthrough off`.
 //! - With passthrough, `fcntl(F_SETFL)` does not change O_DIRECT or O_APPEND, and `posix_fadvise` drops
 //!   nothing from the page cache.

@@ -3,6 +3,8 @@
 //! A removal waits a second for the kernel to drop the names that are in use, or 50 ms if a waiting call may hold their
 //! directory's lock. It waits for them again after it has let the waiting calls through, and only then is complete.
 //!
+//! The wait before the acceptance grows with the number of keys, except for a global removal on Linux 6.16 or later.
+//!
 //! # The kernel's cache (docs/reference/removals.md)
 //!
 //! Between a removal's [acceptance](../removals.md#guarantees) and its completion, stat(2) and readlink(2) may still find a

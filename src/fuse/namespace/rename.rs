@@ -15,7 +15,7 @@
 //!   Later edits in place fail with EBUSY while a reader has the old copy open.
 //!
 //! A directory's rename is atomic, also at a crash.
-//! It fails with these errors:
+//! Besides the usual errors, it can fail with these:
 //!
 //! - ENAMETOOLONG: A key below the directory would become too long.
 //! - EDQUOT: A tenant that never evicts has too little quota left for the longer keys.

@@ -8,7 +8,7 @@
 //!   the tenant, and has no file `fleet`.
 //!   A command for another tenant or with `scope=global` fails there with EACCES.
 //! - The file `requests` has the newest request last, and `fleet` is empty outside a fleet.
-//! - sendfile(2), splice(2) and copy_file_range(2) fail with EINVAL, and the size from stat(2) may not
+//! - Except in `by-key`, sendfile(2), splice(2) and copy_file_range(2) fail with EINVAL, and the size from stat(2) may not
 //!   be that of the content.
 //! - On a read-only mount or volume, the control file takes no command, not even `prefetch`.
 

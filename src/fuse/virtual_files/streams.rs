@@ -15,9 +15,9 @@
 //!
 //! - The lines of one write(2) run in order, until one fails and gives the write its errno.
 //!   bash's `echo` and `printf` write each line separately, so use `cat lines > control` to stop at a failure.
-//! - A line without a newline runs when its writer reads, polls or closes the file, and poll(2) does not return its error.
-//!   It is dropped if a signal kills the writer first.
-//! - A user sees only the replies to that user's commands, and a reply with ENODATA if there are none.
+//! - A line without a newline runs when its writer reads or polls the file, or when the file's opener closes it.
+//!   Only that read or close returns its error, and the line is dropped if a signal kills the writer first.
+//! - A user sees only the replies to that user's commands, and after a new open a reply with ENODATA if there are none.
 //! - While the result of a removal is outstanding, a read blocks and fails with EINTR after each second, so repeat it.
 //!   With O_NONBLOCK it fails with EAGAIN, and poll(2) tells when a reply waits.
 //!   After the last reply, a read returns end of file.

@@ -1,5 +1,7 @@
 //! Finds out which deleted records are still open through descriptors that were passed to clients (`index/loans.rs`). A
 //! deleted file can be found by its file handle until its last descriptor of any kind is closed.
+//!
+//! Before the daemon ends, it makes one system call for each removed record that may still be held.
 
 use super::Records;
 use crate::key::{RecordKind, Tenant};

@@ -4,6 +4,8 @@
 //!
 //! It frees 5 % of the data, up to 128 MiB, stays at that size for ten minutes, and then grows again.
 //!
+//! A store that is above an XFS quota evicts at its start, until it can write.
+//!
 //! # Quotas of the filesystem (docs/reference/capacity.md)
 //!
 //! A project quota on the store's filesystem counts as a [full disk](../capacity.md#when-the-drive-is-full).

@@ -6,6 +6,8 @@
 //!
 //! The limit is checked and the node is pinned without releasing the index lock in between. A staged value gets only the
 //! attribute, and is checked when it is published. A background thread unpins the due nodes in batches.
+//!
+//! On ext4 the attribute can take one more block, unless the record has a block for attributes or its inode has 512 bytes.
 
 use std::fs::File;
 use std::sync::atomic::Ordering;
