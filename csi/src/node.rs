@@ -164,6 +164,7 @@ pub(crate) fn stats(
         Err(e) => (vec![volume_usage(VolumeUsageUnit::Bytes, 0, 0)], Some(e.message().to_owned())),
     };
     let condition = csi::VolumeCondition {
+        // Kubernetes 1.37 no longer reads this.
         abnormal: fault.is_some(),
         message: fault.unwrap_or_else(|| "ready".to_owned()),
     };

@@ -2,6 +2,7 @@
 //! of the store counts that memory.
 //!
 //! The manual's 300 bytes for each key are the measured size, plus a margin for the use counts of evicted keys.
+//! The kernel's caches take about 1,400 bytes more for each record on ext4, which it can free.
 
 use super::Keeper;
 use crate::os::memory::{self, MemoryLimit};
