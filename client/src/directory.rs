@@ -277,9 +277,9 @@ impl Tenant {
     /// The tenant's name and status. Unlike a control command, reading the status needs no write permission.
     pub(crate) fn status(&self) -> Result<(String, Value)> {
         let path = self.virtual_file("status");
-let text = self.brief_status().map_or_else(|| self.read_virtual_file("status"), Ok)?;
-let status: Value = serde_json::from_slice(&text)
-            .map_err(|e| failed_action_error("parse", &path, e))?;
+        let text = self.brief_status().map_or_else(|| self.read_virtual_file("status"), Ok)?;
+        let status: Value =
+            serde_json::from_slice(&text).map_err(|e| failed_action_error("parse", &path, e))?;
         let name = status["tenants"][0]["name"]
             .as_str()
             .ok_or_else(|| Error::other(format!("{path:?} names no tenant")))?;

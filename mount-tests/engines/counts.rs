@@ -139,7 +139,7 @@ def put(path):
 #[test]
 fn a_put_and_a_get_take_no_more_requests_and_system_calls_than_they_did() {
     let Some((m, mut peer)) = used_mount(Builder::new().shipped(false)) else { return };
-    expect(&m, &mut peer, "put(flat(key))", 2, 10, 56);
+    expect(&m, &mut peer, "put(flat(key))", 2, 10, 54);
     peer.run(&format!("for key in range({OPERATIONS}): get(flat(key))"));
     expect(&m, &mut peer, "assert get(flat(key))", 0, 2, 12);
 }
@@ -147,7 +147,11 @@ fn a_put_and_a_get_take_no_more_requests_and_system_calls_than_they_did() {
 #[test]
 fn a_put_with_deferred_temporary_files_takes_eight_requests() {
     let Some((m, mut peer)) = used_mount(Builder::new().arg("--watchdog=never")) else { return };
-    expect(&m, &mut peer, "put(flat(key))", 2, 8, 33);
+    expect(&m, &mut peer, "put(flat(key))", 2, 8, 32);
+    // An engine's threads run as another user than the daemon.
+    peer.run("os.chmod(M, 0o777); os.setresuid(3000, 3000, 3000)");
+    peer.run("import concurrent.futures; pool = concurrent.futures.ThreadPoolExecutor(1)");
+    expect(&m, &mut peer, "pool.submit(put, flat(f'of a user {key}')).result()", 2, 8, 36);
 }
 
 #[test]

@@ -260,14 +260,16 @@ fn read_proc(tid: u32, what: &str) -> Option<String> {
 /// stands for every caller in a foreign PID namespace.
 pub fn same_process(a: u32, b: u32) -> bool {
     let is_listed = || PathBuf::from(format!("/proc/{a}/task/{b}")).exists();
-    a != 0 && (a == b || b != 0 && (may_signal(a, b) || is_listed()))
+    a != 0 && (a == b || b != 0 && (is_thread_of(a, b) || is_listed()))
 }
 
-/// Whether `tid` is a thread of process `pid` that the daemon may signal. That is much cheaper to ask than /proc.
+/// Whether `tid` is a thread of process `pid`. That is much cheaper to ask than /proc.
 #[expect(unsafe_code, reason = "rustix does not have this call")]
-fn may_signal(pid: u32, tid: u32) -> bool {
+fn is_thread_of(pid: u32, tid: u32) -> bool {
     // SAFETY: tgkill takes three numbers, and sends nothing for signal 0.
-    unsafe { libc::syscall(libc::SYS_tgkill, pid, tid, 0) == 0 }
+    let may_signal = unsafe { libc::syscall(libc::SYS_tgkill, pid, tid, 0) } == 0;
+    // The kernel checks the permission only after it has found the thread in the process.
+    may_signal || std::io::Error::last_os_error().raw_os_error() == Some(libc::EPERM)
 }
 
 /// Whether a thread still has its address space, which an exiting thread gives up before it closes its files. `None` if

@@ -84,6 +84,13 @@ impl Records {
         let canonical = place.digest.to_string();
         let rename_into = |shard: &Dir| from.rename(name, shard, &canonical, RenameHow::Replace);
         let _shards = self.shards.lock(tenant_epoch, [digest.unwrap_or(place.digest), place.digest]);
+        if !known {
+            match from.rename(name, shard, &canonical, RenameHow::NoReplace) {
+                // The steps below deal with an unexpected file, and with a pruned shard.
+                Err(e) if matches!(e.kind(), Kind::Exists | Kind::NotFound) => {}
+                done => return done.map(|()| tenant_epoch.known.add_record(place.digest, inode)),
+            }
+        }
         let mut old = shard.stat(&canonical)?;
         if old.is_some() && !known {
             self.clear_unexpected_entry_at_record_path(tenant_epoch, place, shard)?;
