@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use super::engine;
-use crate::harness::{Builder, Mount, can_mount, is_linux_at_least, passthrough_matrix};
+use crate::harness::{BINARY, Builder, Mount, can_mount, is_linux_at_least, passthrough_matrix};
 use crate::peer::Peer;
 
 const OPERATIONS: usize = 100;
@@ -159,7 +159,7 @@ fn an_append_in_a_tenant_that_never_evicts_takes_one_request_and_one_stat() {
     let Some((m, mut peer)) = used_mount(Builder::new().arg("--watchdog=never").arg("--size=64MiB")) else {
         return;
     };
-    m.shell("mkdir $R/kept; $F quota $R --tenant kept --evict never 8M").ok();
+    m.shell(&format!("mkdir $R/kept; {BINARY} quota $R --tenant kept --evict never 8M")).ok();
     peer.run(&format!("log = open('{}/kept/log', 'ab', buffering=0); log.write(b'x')", m.mnt.display()));
     expect(&m, &mut peer, "log.write(bytes(100))", 0, 1, 4);
 }
