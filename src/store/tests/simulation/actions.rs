@@ -345,12 +345,7 @@ impl World<'_> {
             if granted {
                 Ok(())
             } else {
-                store.allocator.check_edit_growth_or_evict_value(
-                    id,
-                    &crate::os::stat(&*file).unwrap(),
-                    0..end,
-                    false,
-                )
+                store.allocator.check_edit_growth_or_evict_value(id, &crate::os::stat(&*file)?, 0..end, false)
             }
         });
         let written =
