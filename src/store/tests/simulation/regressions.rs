@@ -702,3 +702,14 @@ fn a_full_ext4_releases_a_retention_from_a_block_of_attributes_that_two_keys_sha
     ];
     passes("ext4", WITHOUT_SYNCS, ops);
 }
+
+#[test]
+fn a_loan_whose_value_cannot_be_written_back_is_a_miss() {
+    let path = Path::top("default").join("k2");
+    let ops = [
+        put(&path, 9000),
+        Op::BreakDisk { call: "fdatasync", errno: libc::EIO },
+        Op::Hold { path, edits: false },
+    ];
+    passes("ext4", WITHOUT_SYNCS, ops);
+}

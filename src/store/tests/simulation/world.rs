@@ -228,7 +228,7 @@ impl<'a> World<'a> {
         let tenant = self.tenant_of(op);
         let is_tight = self.is_tight(op);
         self.is_write_cut = false;
-        let failures = self.store().disk_check.disk_status().failures;
+        let disk_before = self.store().disk_check.disk_status();
         let damaged = matches!(op, Op::FailSync(_)).then(|| self.lose_writes());
         let torn = matches!(op, Op::CutPower).then(|| self.tear_unsynced_values()).transpose()?;
         let shadowing: Vec<_> =
@@ -250,7 +250,8 @@ impl<'a> World<'a> {
         let injector = Injector::start(*fault, self.broken);
         let result = self.act(op);
         later_puts.map_or(Ok(()), LaterPuts::end)?;
-        let has_disk_failed = self.store().disk_check.disk_status().failures > failures;
+        let disk_after = self.store().disk_check.disk_status();
+        let has_disk_failed = disk_after.failures > disk_before.failures;
         let restarts = injector.0.borrow().has_crashed
             || matches!(
                 op,
@@ -288,6 +289,13 @@ impl<'a> World<'a> {
             self.store().reporter.status().last_error
         );
         self.drop_damaged(&mut after)?;
+        // A loan first writes its value back, and drops the value if that fails.
+        if let Op::Hold { path, edits: false } = op
+            && is_faulted
+            && disk_after.lost_values > disk_before.lost_values
+        {
+            self.recover_disk(std::slice::from_ref(path), &mut after)?;
+        }
         if has_disk_failed {
             // An injected sync error damages nothing, but the store cannot know that, so it may delete any value.
             let values = || {
