@@ -13,6 +13,7 @@ use crate::store::names::tenants::tenant_limits::TenantLimits;
 const WITH_BUCKETS: u64 = 1_798_610_974_566;
 const WITH_BUCKETS_AND_CHECKSUMS: u64 = 1_798_275_991_056;
 const WITH_BUCKETS_AND_FSYNC: u64 = 1_798_280_134_566;
+const WITH_BUCKETS_AND_LRU: u64 = 1_799_600_200_033;
 const WITH_BUCKETS_FSYNC_AND_FIFO: u64 = 7_799_063_579_389;
 const WITH_CHECKSUMS: u64 = 1_798_634_055_350;
 const WITH_FIFO: u64 = 1_798_623_319_377;
@@ -707,9 +708,9 @@ fn a_full_ext4_releases_a_retention_from_a_block_of_attributes_that_two_keys_sha
 fn a_loan_whose_value_cannot_be_written_back_is_a_miss() {
     let path = Path::top("default").join("k2");
     let ops = [
-        put(&path, 9000),
+        Op::Edit { path: path.clone(), offset: 806, data: Data { tag: 1, length: 9000 } },
         Op::BreakDisk { call: "fdatasync", errno: libc::EIO },
         Op::Hold { path, edits: false },
     ];
-    passes("ext4", WITHOUT_SYNCS, ops);
+    passes("ext4", WITH_BUCKETS_AND_LRU, ops);
 }
