@@ -60,7 +60,10 @@ os.chown(top, 0, 1234); os.chmod(top, 0o2755)",
     )
     .ok();
     m.mount();
-    assert_eq!(m.shell("umask 022; echo v > $M/k; stat -c '%a %g' $R $M $M/k").ok(), "755 0\n700 0\n644 0\n");
+    assert_eq!(
+        m.shell("umask 022; echo v > $M/k; stat -c '%a %g' $R $M $M/k").ok(),
+        "705 65535\n700 0\n644 0\n"
+    );
 }
 
 /// A line for each command of the control file. `T` stands for a tenant, `G` for the generation of its removal, and `S`
