@@ -35,8 +35,6 @@ use crate::ledger::{
 };
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::base::Base;
-use crate::store::base::report::errors::BackgroundErrorLog;
-use crate::store::base::report::events::StoreEventChannels;
 use crate::store::removal::Remover;
 use crate::store::removal::deleted_tenants::MinimumEpochAuthority;
 use crate::store::removal::remove::ScopeState;
@@ -54,8 +52,6 @@ pub(super) struct RemovalAgent {
     membership: Option<Membership>,
     stand_in: Arc<StandInTransfer>,
     remover: Arc<Remover>,
-    events: Arc<StoreEventChannels>,
-    errors: Arc<BackgroundErrorLog>,
     base: Arc<Base>,
     work: Mutex<RemovalAgentState>,
     changed: Condvar,
@@ -236,9 +232,6 @@ impl RemovalAgent {
         let agent = Arc::new(RemovalAgent {
             stand_in: Arc::clone(&store.stand_in),
             remover: Arc::clone(&store.remover),
-
-            events: Arc::clone(&store.events),
-            errors: Arc::clone(&store.errors),
             base: Arc::clone(&store.base),
             ledger,
             membership,
@@ -418,7 +411,7 @@ impl RemovalAgent {
                 .poll_ledger(looked)
                 .inspect(|()| self.publish_tenants_to_fleet(TenantListStage::Running));
             self.ledger_trouble.note(LEDGER_READ_FAILURE, &seen);
-            self.errors.note_task_outcome(LEDGER_READ_FAILURE, &seen);
+            self.base.errors.note_task_outcome(LEDGER_READ_FAILURE, &seen);
             if seen.is_err() {
                 self.work.lock().reported_highest = None;
                 let mut work = self.work.lock();
@@ -494,7 +487,7 @@ impl RemovalAgent {
                 self.remover.accept_removal(removal);
                 // The store does not accept a removal that it has applied already, so the event feed does not repeat it.
                 if self.remover.has_accepted(removal) {
-                    self.events.publish_event(EventsFileEntry::Removed(scope.clone(), *generation));
+                    self.base.events.publish_event(EventsFileEntry::Removed(scope.clone(), *generation));
                 }
             });
             accepting.remove(scope);
@@ -728,7 +721,7 @@ impl RemovalAgent {
         let mut work = self.work.lock();
         work.is_emptying_trash = false;
         if !self.remover.are_long_walks_told_to_stop() {
-            self.errors.note_task_outcome("cannot empty the trash", &collected);
+            self.base.errors.note_task_outcome("cannot empty the trash", &collected);
         }
         match collected {
             Ok(_) => work.trash_retry = None,

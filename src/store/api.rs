@@ -52,7 +52,6 @@ pub(crate) struct Store {
     pub(crate) disk_check: Arc<DiskCheck>,
     pub(crate) tenants: Arc<TenantEditor>,
     pub(crate) watch: Arc<WriteWatch>,
-
     pub(crate) remover: Arc<Remover>,
     pub(crate) evictor: Arc<Evictor>,
     pub(crate) quotas: Arc<Quotas>,

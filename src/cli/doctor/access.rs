@@ -14,7 +14,6 @@ use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::os_error_mapper;
 use crate::cli::shared::holders::join_first_names_and_count_rest;
 use crate::cli::shared::patience::{HelperProcessTask, MountCallHelperProcess};
-
 use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
 use crate::printable::shell_word;

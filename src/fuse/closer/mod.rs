@@ -19,7 +19,6 @@ use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::{Scheduled, SchedulingPlan};
 use crate::fuse::shared::Shared;
 use crate::fuse::writes::state::{FlushFacts, SizeAndMtimeSample, WriteAction, WriteEvent, WriteState};
-
 use crate::os::{self, Attr};
 use crate::store::NodeId;
 use crate::store::Store;

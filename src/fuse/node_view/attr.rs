@@ -211,8 +211,9 @@ impl NodeView {
         open: &'a OpenInode,
     ) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
-            && !self.store.node(open.node).is_attached
-            && self.store.node(open.node).is_named
+            && let node = self.store.node(open.node)
+            && !node.is_attached
+            && node.is_named
             && let Some(value) =
                 self.store.reader.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
         {

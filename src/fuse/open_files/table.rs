@@ -33,7 +33,6 @@ use crate::store::base::disk::checksum::ChecksumBeforeEdit;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::open_nodes::OpenGuard;
 use crate::store::base::open_writes::StagedState;
-
 use crate::store::values::survivors::Survivors;
 use crate::store::values::survivors::descriptors::OpenFile;
 use crate::sync::Mutex;

@@ -33,9 +33,10 @@ impl RequestScheduler {
             let NodeOrVirtualInode::Node(dir) = self.shared.inodes.classify_number(*parent) else { continue };
             // A directory's rename is slow because it counts the entries below the directory.
             let is_slow = |id| {
-                self.store.node(id).is_slow_to_delete
+                let node = self.store.node(id);
+                node.is_slow_to_delete
                     || self.store.reader.is_change_likely_to_block(id)
-                    || names.len() > 1 && self.store.node(id).is_directory
+                    || names.len() > 1 && node.is_directory
             };
             if plan.on != RunOn::Pool && self.store.child(dir, name).is_some_and(is_slow) {
                 plan.on = RunOn::Pool;

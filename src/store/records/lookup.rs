@@ -8,7 +8,6 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Key, MAX_KEY_BYTES, Tenant};
 use crate::os;
 use crate::os::OpenFor;
-
 use crate::store::base::disk::record_file::RecordPath;
 use crate::store::base::epoch::tenant_epoch::TenantEpoch;
 use crate::store::base::index::{Index, NOWHERE, NodeId};

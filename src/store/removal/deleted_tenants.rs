@@ -11,7 +11,6 @@ use crate::error::Result;
 use crate::format::layout;
 use crate::key::Tenant;
 use crate::os::Dir;
-use crate::scope::Scope;
 use crate::store::StoreRoot;
 
 /// Who raises a store's minimum tenant epoch, which takes the place of deleted tenants' rows in the ledger.
@@ -63,9 +62,7 @@ impl Remover {
     /// The tenants that are in the index or on the disk, or that a removal has closed.
     fn tenants_in_use(&self) -> Result<BTreeSet<Tenant>> {
         let mut tenants = tenants_in(self.base.disk.tenants_dir())?;
-        tenants.extend(
-            self.base.tenant_epochs_in(&Scope::Global).iter().map(|tenant_epoch| tenant_epoch.tenant.clone()),
-        );
+        tenants.extend(self.base.tenant_names());
         tenants.extend(self.closed_scopes().iter().filter_map(|(scope, _)| scope.tenant().cloned()));
         Ok(tenants)
     }

@@ -42,7 +42,7 @@ impl SpaceAllocator {
     /// # Errors
     /// [`Kind::TenantQuota`]; [`Kind::NoSpace`] where the store or its disk has no room.
     pub(crate) fn grant_space_up_to_offset(&self, id: NodeId, file: &File, end: u64) -> Result<bool> {
-        if !self.base.node(id).never_evicts {
+        if !self.base.index.lock().is_never_evicted(id) {
             return Ok(false);
         }
         self.grant_space_to_file_with_attr(id, file, &os::stat(file)?, end)
@@ -62,7 +62,7 @@ impl SpaceAllocator {
         attr: &Attr,
         end: u64,
     ) -> Result<bool> {
-        if !self.base.node(id).never_evicts {
+        if !self.base.index.lock().is_never_evicted(id) {
             return Ok(false);
         }
         let has = round_up_to_block_size(attr.size_bytes);
@@ -87,7 +87,7 @@ impl SpaceAllocator {
     /// Promises a new, empty file room for one more key and one block for its record. A file that will replace a value is
     /// admitted even if there is no room, with no bytes promised, because O_TRUNC must be able to free space.
     pub(in crate::store) fn grant_space_for_new_file(&self, id: NodeId) -> Result<()> {
-        if !self.base.node(id).never_evicts {
+        if !self.base.index.lock().is_never_evicted(id) {
             return Ok(());
         }
         let index = self.base.index.lock();
@@ -111,7 +111,7 @@ impl SpaceAllocator {
         size_bytes: u64,
         truncate: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        if !self.base.node(id).never_evicts {
+        if !self.base.index.lock().is_never_evicted(id) {
             return truncate();
         }
         if size_bytes >= os::stat(file)?.size_bytes {
@@ -149,7 +149,7 @@ impl SpaceAllocator {
         file: &File,
         before: &Attr,
     ) -> Result<Option<Reservation<'_>>> {
-        if !self.base.node(id).never_evicts {
+        if !self.base.index.lock().is_never_evicted(id) {
             return Ok(None);
         }
         let allocated = os::stat(file)?.allocated_bytes();
